@@ -29,11 +29,11 @@ mod replicator;
 mod state_dir;
 mod verdict;
 
+pub use crate::pipeline::live_status::BackupStatus;
 pub use driftless_core::endpoint::PipelineSide;
 pub use driftless_core::error::{Error, ErrorKind, RemedyCommand, Result};
 pub use driftless_core::model::{ConsentScope, FindingSeverity};
 pub use driftless_engine::admission::Overrides;
-pub use driftless_engine::status::BackupStatus;
 pub use driftless_engine::status_reason::StatusReason;
 pub use driftless_lifecycle::TimelineName;
 pub use driftless_teleport::rewind_review::{RewindChoices, RewindConsequences, VersionChoice};

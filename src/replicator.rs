@@ -7,7 +7,6 @@ use driftless_backup::ProductionClaim;
 use driftless_core::append_only::TamperAlarm;
 use driftless_core::error::{ErrorKind, Result};
 use driftless_core::model::{ConsentScope, TopicPartition};
-use driftless_engine::status::StatusHandle;
 use driftless_engine::status_reason::StatusReason;
 use driftless_lifecycle::LifecycleCommand;
 use futures_util::future::join_all;
@@ -26,6 +25,7 @@ use crate::config::Config;
 use crate::daemon::controller::DaemonController;
 use crate::daemon::pipelines::OpenedPipelines;
 use crate::daemon::{lone_primary, verdict_monitor};
+use crate::pipeline::live_status::LiveStatus;
 use crate::pipeline::reports::{CheckResult, CloneReport, VerifyReport};
 use crate::pipeline::status::{PipelineState, PipelineStatus, ProcessStatus};
 use crate::pipeline::{control_socket, source_readers};
@@ -411,6 +411,6 @@ impl Replicator {
 
     /// Opens all pipelines, ready to run.
     pub(crate) fn open(&self) -> Result<OpenedPipelines> {
-        OpenedPipelines::open(&self.config, &[], &mut StatusHandle::new)
+        OpenedPipelines::open(&self.config, &[], &mut LiveStatus::new)
     }
 }

@@ -21,7 +21,6 @@ use driftless_core::model::{
 };
 use driftless_core::timing::wall_clock;
 use driftless_engine::session_plan;
-use driftless_engine::status::ObjectStatus;
 use driftless_journal::relay::{CapturePause, HeadObservation};
 use driftless_lifecycle::{PrimaryClaim, ReplicationDirection, SitePair, TimelineId};
 use driftless_teleport::cluster_summary::ClusterSummary;
@@ -32,6 +31,7 @@ use rustix::process::geteuid;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use crate::pipeline::live_status::ObjectStatus;
 use crate::verdict::{CopyKind, ProtectionLevel};
 
 /// The file of the [`CachedState`].

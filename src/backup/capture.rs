@@ -7,13 +7,14 @@ use std::time::{Duration, Instant};
 
 use driftless_core::error::{ErrorKind, Result};
 use driftless_engine::retry::{self, ErrorReaction};
-use driftless_engine::status::{PipelinePhase, StatusHandle};
+use driftless_engine::status::PipelinePhase;
 use driftless_engine::status_reason::StatusReason;
 use driftless_journal::relay::JournalRelay;
 use tokio_util::sync::CancellationToken;
 
 use crate::config::Config;
 use crate::pipeline::control_socket::{self, ControlSocketServer, LocalProcessState};
+use crate::pipeline::live_status::LiveStatus;
 use crate::pipeline::pipeline_builder;
 use crate::pipeline::status::{PipelineState, PipelineStatus};
 use crate::state_dir::StateDir;
@@ -29,7 +30,7 @@ pub(crate) async fn run(
     config: &Config,
     reader: &Arc<JournalRelay>,
     [source, backup]: &[String; 2],
-    status: &StatusHandle,
+    status: &LiveStatus,
     stop: CancellationToken,
 ) -> Result<()> {
     let local = StateDir::new(&config.state_dir, &status.get().name);
@@ -38,7 +39,7 @@ pub(crate) async fn run(
         Err(error) if error.kind() == ErrorKind::Stopped => return Ok(()),
         owned => owned?,
     };
-    status.update(|status| status.phase = phase);
+    status.update_progress(|progress| progress.phase = phase);
     local.save_end_reason("");
     local.save_sides(&format!("{source}\n{backup}\n"));
     let is_member = config
@@ -63,8 +64,8 @@ pub(crate) async fn run(
 }
 
 /// Shows how far the journal is behind, for a pipeline whose events go into another one's backup.
-async fn report_lag(reader: &JournalRelay, status: &StatusHandle, every: Duration) -> Infallible {
-    if status.update(|status| status.backup.is_some() || status.phase == PipelinePhase::Promoted) {
+async fn report_lag(reader: &JournalRelay, status: &LiveStatus, every: Duration) -> Infallible {
+    if status.reports().backup.is_some() || status.get().phase == PipelinePhase::Promoted {
         return std::future::pending().await;
     }
 
@@ -75,10 +76,10 @@ async fn report_lag(reader: &JournalRelay, status: &StatusHandle, every: Duratio
             complete = Some(asked);
         }
         if let Some(complete) = complete {
-            status.update(|status| {
-                status.phase = PipelinePhase::Following;
-                status.consistent = true;
-                status.lag = Some(complete.elapsed());
+            status.update_progress(|progress| {
+                progress.phase = PipelinePhase::Following;
+                progress.consistent = true;
+                progress.lag = Some(complete.elapsed());
             });
         }
         tokio::time::sleep(every).await;
@@ -88,7 +89,7 @@ async fn report_lag(reader: &JournalRelay, status: &StatusHandle, every: Duratio
 /// Captures, and retries after temporary errors. `longest` caps the pause between two attempts.
 async fn capture(
     reader: &Arc<JournalRelay>,
-    status: &StatusHandle,
+    status: &LiveStatus,
     longest: Duration,
     is_member: bool,
 ) -> Result<Infallible> {
@@ -96,10 +97,10 @@ async fn capture(
     let mut failures = 0;
     loop {
         tracing::info!(pipeline, "capturing into the journal");
-        status.update(|status| status.reason = None);
+        status.update_progress(|progress| progress.reason = None);
         let steady = async {
             tokio::time::sleep(STEADY).await;
-            status.note_working();
+            status.engine().note_working();
             failures = 0;
             std::future::pending().await
         };
@@ -109,7 +110,12 @@ async fn capture(
         };
 
         failures += 1;
-        let pause = match retry::of_attempt(error.kind(), failures, status.has_worked(), longest) {
+        let pause = match retry::of_attempt(
+            error.kind(),
+            failures,
+            status.engine().has_worked(),
+            longest,
+        ) {
             // Teleport may not have created its audit log yet, and no exit would restart this.
             ErrorReaction::Stop if is_member => longest,
             ErrorReaction::Stop => return Err(error.during(format!("capture {pipeline}"))),
@@ -118,7 +124,9 @@ async fn capture(
             ErrorReaction::Retry(pause) | ErrorReaction::Restart(pause) => pause,
         };
         tracing::warn!(pipeline, %error, ?pause, "capturing failed; retrying after a pause");
-        status.update(|status| status.reason = Some(StatusReason::Failed(error.to_string())));
+        status.update_progress(|progress| {
+            progress.reason = Some(StatusReason::Failed(error.to_string()))
+        });
         tokio::time::sleep(pause).await;
     }
 }

@@ -10,7 +10,7 @@ use driftless_core::model::commit_time;
 use driftless_core::source::BoxedFuture;
 use driftless_core::telemetry::{names, timestamp_seconds};
 use driftless_core::timing::TimingSettings;
-use driftless_engine::status::{BackupStatus, EngineStatus, PipelinePhase, StatusHandle};
+use driftless_engine::status::PipelinePhase;
 use driftless_journal::JournalReader;
 use driftless_journal::relay::{JournalRelay, blocking};
 use driftless_lifecycle::SiteName;
@@ -29,6 +29,7 @@ use super::{
     branch_notice, files, hold_notice, own_brake, resumed, site_addresses, threshold, uploader,
 };
 use crate::config::{AnyPipeline, BackupConfig, Config};
+use crate::pipeline::live_status::{BackupStatus, LiveStatus};
 use crate::recovery::direction::timeline_read;
 use crate::recovery::observe::ClusterView;
 use crate::recovery::sites::ClusterSites;
@@ -39,7 +40,7 @@ pub(crate) struct ContinuousBackup {
     shipper: JournalShipper,
     backup: BackupConfig,
     relay: Arc<JournalRelay>,
-    status: StatusHandle,
+    status: LiveStatus,
     pipeline: AnyPipeline,
     local: StateDir,
     /// The folder that has the journal.
@@ -64,7 +65,7 @@ impl ContinuousBackup {
         config: &Config,
         pipeline: &AnyPipeline,
         relay: Option<&Arc<JournalRelay>>,
-        status: &StatusHandle,
+        status: &LiveStatus,
     ) -> Result<Option<Box<Self>>> {
         let Some((backup, relay)) = pipeline.backup.clone().zip(relay.cloned()) else {
             return Ok(None);
@@ -113,8 +114,8 @@ impl ContinuousBackup {
         let status = self.status.clone();
         let has_replica = self.pipeline.dst.is_some();
         let stop = CancellationToken::new();
-        status.update(|status| {
-            status.backup = Some(BackupStatus {
+        status.report(|reports| {
+            reports.backup = Some(BackupStatus {
                 has_replica,
                 ..BackupStatus::default()
             })
@@ -369,12 +370,8 @@ impl ContinuousBackup {
     }
 
     fn publish(&self, shipped: Option<ShippedPeriod>, mut problems: Vec<String>) {
-        let EngineStatus {
-            name: pipeline,
-            backup,
-            ..
-        } = self.status.get();
-        let before = backup.unwrap_or_default();
+        let pipeline = self.status.get().name;
+        let before = self.status.reports().backup.unwrap_or_default();
 
         let mut after = before.clone();
         for MemberShipping { name, progress, .. } in self.members.iter() {
@@ -398,7 +395,7 @@ impl ContinuousBackup {
             }
             _ => {}
         }
-        self.status.update(|status| status.backup = Some(after));
+        self.status.report(|reports| reports.backup = Some(after));
     }
 }
 
@@ -423,42 +420,45 @@ async fn observe_primary(
 }
 
 /// Keeps the backup's age current, also while the bucket is silent. For a pipeline without a replica, that is its lag.
-async fn report(status: &StatusHandle, every: Duration) -> Infallible {
+async fn report(status: &LiveStatus, every: Duration) -> Infallible {
+    let pipeline = status.get().name;
     loop {
-        status.update(|status| {
-            let BackupStatus {
-                has_replica,
-                complete,
-                error,
-                ..
-            } = status.backup.clone().unwrap_or_default();
-            let age = complete.map(|at| {
-                Timestamp::now()
-                    .duration_since(at)
-                    .try_into()
-                    .unwrap_or(Duration::ZERO)
-            });
-            gauge!(names::LAST_BACKUP, "pipeline" => status.name.clone())
-                .set(timestamp_seconds(complete.map(Timestamp::as_microsecond)));
-            gauge!(names::BACKUP_FAILING, "pipeline" => status.name.clone())
-                .set(u8::from(error.is_some()));
-            if !has_replica
-                && !matches!(
-                    status.phase,
+        let BackupStatus {
+            has_replica,
+            complete,
+            error,
+            ..
+        } = status.reports().backup.unwrap_or_default();
+        let age = complete.map(|at| {
+            Timestamp::now()
+                .duration_since(at)
+                .try_into()
+                .unwrap_or(Duration::ZERO)
+        });
+        gauge!(names::LAST_BACKUP, "pipeline" => pipeline.clone())
+            .set(timestamp_seconds(complete.map(Timestamp::as_microsecond)));
+        gauge!(names::BACKUP_FAILING, "pipeline" => pipeline.clone())
+            .set(u8::from(error.is_some()));
+
+        if !has_replica {
+            status.update_progress(|progress| {
+                if matches!(
+                    progress.phase,
                     PipelinePhase::Passive | PipelinePhase::Promoted
-                )
-            {
-                status.phase = if age.is_some() {
+                ) {
+                    return;
+                }
+                progress.phase = if age.is_some() {
                     PipelinePhase::Following
                 } else {
                     PipelinePhase::Starting
                 };
-                status.consistent = age.is_some();
-                status.lag = age;
-                status.problem = error;
-                status.complete = complete.map(Timestamp::as_microsecond);
-            }
-        });
+                progress.consistent = age.is_some();
+                progress.lag = age;
+                progress.problem = error;
+                progress.complete = complete.map(Timestamp::as_microsecond);
+            });
+        }
         sleep(every).await;
     }
 }

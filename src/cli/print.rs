@@ -11,13 +11,13 @@ use driftless_core::error::{Error, Result};
 use driftless_core::model::FindingSeverity;
 use driftless_core::source::CompletenessEvidence;
 use driftless_core::yaml::write::printable;
-use driftless_engine::status::ObjectStatus;
 use driftless_engine::status_reason::StatusReason;
 use jiff::Timestamp;
 use serde::Serialize;
 use serde_json::json;
 
 use crate::cli::message::{self, COLUMNS, TerminalColour, TerminalStyle, UserMessage};
+use crate::pipeline::live_status::ObjectStatus;
 use crate::pipeline::reports::{
     CheckResult, CloneReport, DroppedSlotReport, IamPolicyReport, VerifyReport,
 };

@@ -9,11 +9,12 @@ use std::sync::LazyLock;
 use std::time::Duration;
 
 use driftless_core::yaml::write::printable;
-use driftless_engine::status::{EngineStatus, PipelinePhase, StatusHandle};
+use driftless_engine::status::{EngineStatus, PipelinePhase};
 use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
 use tokio::time::Instant;
 
 use crate::cli::print::{number, size};
+use crate::pipeline::live_status::LiveStatus;
 use crate::pipeline::status::{PipelineState, reasons};
 
 const REDRAW_INTERVAL: Duration = Duration::from_millis(200);
@@ -39,7 +40,7 @@ impl Write for ProgressAwareStderr {
 
 /// Runs `work`, and shows what the pipelines do until it ends. If `draw` is true and stderr is a terminal, shows bars.
 pub(crate) async fn during<T>(
-    pipelines: Vec<StatusHandle>,
+    pipelines: Vec<LiveStatus>,
     draw: bool,
     work: impl Future<Output = T>,
 ) -> T {
@@ -50,7 +51,7 @@ pub(crate) async fn during<T>(
     result
 }
 
-async fn show(pipelines: Vec<StatusHandle>, draw: bool) {
+async fn show(pipelines: Vec<LiveStatus>, draw: bool) {
     let draw = draw && std::io::stderr().is_terminal();
     let mut lines: Vec<ProgressLine> = pipelines
         .into_iter()
@@ -65,7 +66,7 @@ async fn show(pipelines: Vec<StatusHandle>, draw: bool) {
 }
 
 struct ProgressLine {
-    shared: StatusHandle,
+    shared: LiveStatus,
     bar: Option<ProgressBar>,
     rows: RateMeter,
     changes: RateMeter,
@@ -85,7 +86,7 @@ impl Drop for ProgressLine {
 }
 
 impl ProgressLine {
-    fn new(shared: StatusHandle, draw: bool) -> Self {
+    fn new(shared: LiveStatus, draw: bool) -> Self {
         let bar = draw.then(|| {
             let style = ProgressStyle::with_template("{prefix:.bold} {bar:24} {msg}")
                 .unwrap_or_else(|_| ProgressStyle::default_bar())

@@ -8,7 +8,6 @@ use driftless_backup::DownloadedJournal;
 use driftless_core::endpoint::EndpointSettings;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::DataLayout;
-use driftless_engine::status::StatusHandle;
 use driftless_lifecycle::{TimelineName, TimelineTree};
 use jiff::Timestamp;
 use serde::Serialize;
@@ -22,6 +21,7 @@ use crate::cli::print::{ResultPrinter, columns, counted, number};
 use crate::cli::{progress, signals, test_cluster};
 use crate::commands::restore_site::RestoreSource;
 use crate::config::{AnyPipeline, Config, PipelineConfig, aimed, destination};
+use crate::pipeline::live_status::LiveStatus;
 use crate::pipeline::reports::{PlannedChanges, ReplayReport};
 use crate::pipeline::source_readers::ReadOnlyJournal;
 use crate::pitr::journal::HistoryBound;
@@ -214,12 +214,12 @@ pub(super) async fn each<T: Serialize>(
     verb: &str,
     printer: ResultPrinter,
     describe: impl Fn(&T, f64) -> UserMessage,
-    mut work: impl AsyncFnMut(&PipelineConfig, &ReadOnlyJournal, StatusHandle) -> Result<Option<T>>,
+    mut work: impl AsyncFnMut(&PipelineConfig, &ReadOnlyJournal, LiveStatus) -> Result<Option<T>>,
 ) -> Result<ProgramExit> {
     for pipeline in &config.pipelines {
         let begun = Instant::now();
         let name = &pipeline.name;
-        let status = StatusHandle::new(name);
+        let status = LiveStatus::new(name);
         let working = Box::pin(work(pipeline, &logs[name], status.clone()));
         let done = progress::during(vec![status], !printer.json, working).await?.ok_or_else(|| {
             let only = if config.pipelines.len() > 1 { format!(" with `-p {name}`") } else { String::new() };

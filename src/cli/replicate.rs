@@ -4,7 +4,6 @@
 use std::sync::Arc;
 
 use driftless_core::error::Result;
-use driftless_engine::status::StatusHandle;
 use tokio_util::sync::CancellationToken;
 
 use super::telemetry;
@@ -13,6 +12,7 @@ use crate::cli::exit::ProgramExit;
 use crate::cli::print::ResultPrinter;
 use crate::cli::status_server::{DashboardData, StatusServer};
 use crate::cli::{progress, signals, systemd};
+use crate::pipeline::live_status::LiveStatus;
 use crate::{Replicator, VerifyOptions};
 
 pub(super) async fn run(
@@ -23,7 +23,7 @@ pub(super) async fn run(
     let stopped = signals::listen()?;
     let config = replicator.config();
     let controller = replicator.controller()?;
-    let shown: Vec<StatusHandle> = controller
+    let shown: Vec<LiveStatus> = controller
         .roster()
         .borrow()
         .entries

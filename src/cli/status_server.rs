@@ -122,6 +122,7 @@ impl DashboardData {
                  lag_budget: budget,
                  sides,
              }| {
+                let backup = status.reports().backup;
                 let status = status.get();
                 let history = histories.get(&status.name).unwrap_or(&none);
                 let overview = overviews
@@ -132,6 +133,7 @@ impl DashboardData {
                     periods: periods.get(&status.name),
                     overview,
                     status,
+                    backup,
                     sides,
                     history,
                 }
@@ -416,17 +418,18 @@ async fn refuse_other_hosts(request: Request) -> Result<Request, (StatusCode, &'
 mod tests {
     use std::io::{Read as _, Write as _};
 
-    use driftless_engine::status::{PipelinePhase, StatusHandle};
+    use crate::pipeline::live_status::LiveStatus;
+    use driftless_engine::status::PipelinePhase;
 
     use super::*;
 
     fn dashboard(state: PipelinePhase, consistent: bool) -> Arc<DashboardData> {
-        let shared = StatusHandle::new("cluster-state");
-        shared.update(|status| {
-            status.phase = state;
-            status.consistent = consistent;
-            status.lag = Some(Duration::ZERO);
-            status.epoch = 3;
+        let shared = LiveStatus::new("cluster-state");
+        shared.update_progress(|progress| {
+            progress.phase = state;
+            progress.consistent = consistent;
+            progress.lag = Some(Duration::ZERO);
+            progress.changes = 3;
         });
         let metrics = telemetry::start_metrics().unwrap();
         let sides = ["sqlite /a".to_owned(), "sqlite /b".to_owned()];
@@ -504,7 +507,7 @@ mod tests {
         let json = answers[2].split("\r\n\r\n").nth(1).unwrap();
         let views: serde_json::Value = serde_json::from_str(json).unwrap();
         assert_eq!(views["pipelines"][0]["state"], "following");
-        assert_eq!(views["pipelines"][0]["epoch"], 3);
+        assert_eq!(views["pipelines"][0]["changes"], 3);
         assert_eq!(views["verdict"]["level"], "protected");
         let metrics = &answers[3];
         assert!(

@@ -22,7 +22,7 @@ use driftless_core::timing::wall_clock;
 use driftless_engine::phase::hold::{census, removals};
 use driftless_engine::preflight::holds_data;
 use driftless_engine::preflight::refusals::refusals;
-use driftless_engine::status::{PipelinePhase, StatusHandle};
+use driftless_engine::status::PipelinePhase;
 use driftless_lifecycle::{
     AdvisedCommand, LifecycleCommand, SiteName, TransitionAction, TransitionOverrides,
 };
@@ -37,6 +37,7 @@ use crate::daemon::command_lock::CommandLock;
 use crate::daemon::pipelines::OpenedPipelines;
 use crate::objects::{ObjectRoute, one_shot};
 use crate::owner;
+use crate::pipeline::live_status::LiveStatus;
 use crate::pipeline::open_pipeline::OpenPipeline;
 use crate::pipeline::replaced_items::{self, OverwrittenItems};
 use crate::pipeline::source_health::{SourceHealth, harm_since};
@@ -371,7 +372,7 @@ async fn fetch_events(config: &Config, pipeline: &PipelineConfig) -> Result<()> 
         &route,
         config,
         owner.clone(),
-        StatusHandle::new(&adding.name),
+        LiveStatus::new(&adding.name),
         CancellationToken::new(),
     );
     let copied = copy::once(work, &route).await;
@@ -406,13 +407,13 @@ async fn complete_replicas(config: &Config, routes: &[OpenPipeline]) -> Result<(
             .await?;
     }
 
-    let pipelines = OpenedPipelines::open(&Arc::new(running), &[], &mut StatusHandle::new)?;
+    let pipelines = OpenedPipelines::open(&Arc::new(running), &[], &mut LiveStatus::new)?;
     let statuses = pipelines.statuses();
     // The records may be those of an earlier run, so the pipelines of this process must agree.
     let all_agree = || {
         statuses
             .iter()
-            .map(StatusHandle::get)
+            .map(LiveStatus::get)
             .all(|status| status.phase == PipelinePhase::Passive || status.consistent)
     };
     let complete = until(routes, |frontier| all_agree() && was_consistent(frontier));

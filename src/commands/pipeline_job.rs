@@ -2,13 +2,13 @@
 
 use driftless_core::error::{Error, Result};
 use driftless_core::telemetry::waits::of_pipeline;
-use driftless_engine::status::StatusHandle;
 use tokio_util::sync::CancellationToken;
 
 use crate::backup;
 use crate::commands::{check, resume, status};
 use crate::config::{Config, ObjectPipeline, PipelineRef};
 use crate::objects::{ObjectRoute, one_shot};
+use crate::pipeline::live_status::LiveStatus;
 use crate::pipeline::reports::{CheckResult, CloneReport, VerifyReport};
 use crate::pipeline::status::PipelineStatus;
 use crate::pipeline::{copy, verify};
@@ -29,7 +29,7 @@ pub struct VerifyOptions {
 pub struct PipelineJob<'c> {
     config: &'c Config,
     kind: PipelineRef<'c>,
-    pub(crate) status: StatusHandle,
+    pub(crate) status: LiveStatus,
 }
 
 impl<'c> PipelineJob<'c> {
@@ -39,7 +39,7 @@ impl<'c> PipelineJob<'c> {
             .map(|kind| Self {
                 config,
                 kind,
-                status: StatusHandle::new(kind.name()),
+                status: LiveStatus::new(kind.name()),
             })
             .collect()
     }
@@ -89,7 +89,7 @@ impl<'c> PipelineJob<'c> {
 
     /// Returns how far [`PipelineJob::copy`] is. Asks no server.
     pub fn progress(&self) -> PipelineStatus {
-        PipelineStatus::from(&self.status.get())
+        self.status.view()
     }
 
     /// Compares both sides, even while they change.

@@ -16,7 +16,6 @@ use driftless_core::model::{BrakeHold, DataLayout, OwnerId, commit_time};
 use driftless_core::page_reader::any_row;
 use driftless_core::timing::wall_clock;
 use driftless_engine::admission::Overrides;
-use driftless_engine::status::StatusHandle;
 use driftless_lifecycle::{
     LifecycleCommand, Refusal, SiteName, SiteRole, TimelineFork, TimelineId, TimelineName,
     TimelineTree, TransitionAction,
@@ -33,6 +32,7 @@ use crate::commands::rewind_review::{EncodedLog, RewindReviewer, add_kept, scrat
 use crate::config::{AnyPipeline, BackupConfig, BackupKeyring, Config, PipelineConfig};
 use crate::daemon::command_lock::CommandLock;
 use crate::owner::{self, PipelineOwnership};
+use crate::pipeline::live_status::LiveStatus;
 use crate::pipeline::open_pipeline::OpenPipeline;
 use crate::pipeline::reports::RestoreReport;
 use crate::pipeline::scratch_folder::ScratchFolder;
@@ -336,7 +336,7 @@ pub(crate) async fn restore_cluster(
             choices: options.choices,
             dry_run: false,
         },
-        StatusHandle::new(&pipeline.name),
+        LiveStatus::new(&pipeline.name),
         CancellationToken::new(),
     );
     Box::pin(restoring).await?.ok_or_else(Error::stopped)
@@ -456,7 +456,7 @@ impl<'c> SiteRestore<'c> {
         source: &RestoreSource,
         at: &HistoryBound,
         consent: RestoreConsent,
-        status: StatusHandle,
+        status: LiveStatus,
         stop: CancellationToken,
     ) -> Result<Option<RestoredSite>> {
         let Self {
@@ -853,7 +853,7 @@ impl<'c> SiteRestore<'c> {
         &self,
         route: &OpenPipeline,
         owner: &OwnerId,
-        status: &StatusHandle,
+        status: &LiveStatus,
         stop: &CancellationToken,
     ) -> Result<bool> {
         failpoint::reach("restore-recorded");

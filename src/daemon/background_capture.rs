@@ -11,13 +11,14 @@ use driftless_core::error::Result;
 use driftless_core::model::{DataLayout, PipelineId};
 use driftless_core::sink::Sink;
 use driftless_core::timing::TimingSettings;
-use driftless_engine::status::{EngineStatus, PipelinePhase, StatusHandle};
+use driftless_engine::status::{EngineStatus, PipelinePhase};
 use driftless_engine::status_reason::StatusReason;
 use driftless_journal::relay::JournalRelay;
 use driftless_lifecycle::TimelineId;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::config::{BackupConfig, Config, PipelineConfig};
+use crate::pipeline::live_status::LiveStatus;
 use crate::pipeline::source_readers;
 use crate::state_dir::StateDir;
 
@@ -74,8 +75,8 @@ impl StandIn {
     /// Watches the pipeline with this `status`. Audit events are captured wherever their `leader` is backed up.
     pub(super) async fn run(
         &mut self,
-        status: &StatusHandle,
-        leader: Option<&StatusHandle>,
+        status: &LiveStatus,
+        leader: Option<&LiveStatus>,
     ) -> Infallible {
         let mut was_needed = false;
         let mut last_error = None;
@@ -118,12 +119,12 @@ impl StandIn {
         }
     }
 
-    async fn is_needed(&mut self, status: &EngineStatus, leader: Option<&StatusHandle>) -> bool {
-        if let Some(leader) = leader.map(StatusHandle::get) {
-            let is_backed_up_here = leader
-                .backup
-                .as_ref()
-                .is_some_and(|backup| backup.complete.is_some());
+    async fn is_needed(&mut self, status: &EngineStatus, leader: Option<&LiveStatus>) -> bool {
+        if let Some(leader) = leader {
+            let backup = leader.reports().backup;
+            let is_backed_up_here = backup.is_some_and(|backup| backup.complete.is_some());
+
+            let leader = leader.get();
             return is_backed_up_here
                 && !is_standing_by(&leader)
                 && (leader.epoch == 0 || self.is_replica_out(status).await);
@@ -169,7 +170,7 @@ impl StandIn {
     }
 
     /// Ends the capture if another process has turned out to own the pipeline. A source may allow only one reader.
-    async fn yield_to_owner(&self, status: &EngineStatus, leader: Option<&StatusHandle>) {
+    async fn yield_to_owner(&self, status: &EngineStatus, leader: Option<&LiveStatus>) {
         let is_passive =
             is_standing_by(status) && leader.is_none_or(|leader| is_standing_by(&leader.get()));
         if is_passive

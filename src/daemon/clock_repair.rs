@@ -4,15 +4,15 @@
 use std::convert::Infallible;
 
 use driftless_core::timing::{wall_clock, went_back};
-use driftless_engine::status::StatusHandle;
 
+use crate::pipeline::live_status::LiveStatus;
 use crate::pipeline::open_pipeline::OpenPipeline;
 
 const WAS_AHEAD: &str =
     "this machine's clock was set back, so the replica may lack items that only seemed expired";
 
 /// Reports a difference whenever the clock has gone back. The engine then repairs the replica.
-pub(crate) async fn watch(route: &OpenPipeline, status: &StatusHandle) -> Infallible {
+pub(crate) async fn watch(route: &OpenPipeline, status: &LiveStatus) -> Infallible {
     let tick = || tokio::time::sleep(route.timing.periods.tick);
     let mut seen = route.local.progress().clock;
     let mut saved = 0;
@@ -26,11 +26,11 @@ pub(crate) async fn watch(route: &OpenPipeline, status: &StatusHandle) -> Infall
                 .local
                 .save_differences(&route.sides(), Some(WAS_AHEAD));
             // A resync or repair that is under way has begun with the wrong time, and must not count.
-            while !status.update(|status| status.is_known_consistent()) {
+            while !status.get().is_known_consistent() {
                 tick().await;
             }
-            status.update(|status| status.difference = Some(WAS_AHEAD.to_owned()));
-            while status.update(|status| status.difference.is_some()) {
+            status.engine().request_repair(WAS_AHEAD.to_owned());
+            while status.get().difference.is_some() {
                 tick().await;
             }
             route.local.save_differences(&route.sides(), None);

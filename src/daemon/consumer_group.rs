@@ -9,11 +9,12 @@ use driftless_core::endpoint::TopicReader;
 use driftless_core::error::{ErrorKind, Result};
 use driftless_core::model::PartitionAssignment;
 use driftless_engine::gauges;
-use driftless_engine::status::{PipelinePhase, StatusHandle};
+use driftless_engine::status::PipelinePhase;
 use driftless_engine::status_reason::StatusReason;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
+use crate::pipeline::live_status::LiveStatus;
 use crate::pipeline::pipeline_builder::halt_on;
 
 /// LIMIT: how long this process pauses after another process has claimed the stream. The consumer group may have
@@ -24,7 +25,7 @@ const AFTER_FENCE: Duration = Duration::from_secs(3);
 pub(crate) struct ConsumerGroupMember<'a> {
     topic: &'a dyn TopicReader,
     assignment: watch::Receiver<PartitionAssignment>,
-    status: &'a StatusHandle,
+    status: &'a LiveStatus,
     stop: CancellationToken,
 }
 
@@ -32,7 +33,7 @@ impl<'a> ConsumerGroupMember<'a> {
     /// Joins the group.
     pub(crate) fn join(
         topic: &'a dyn TopicReader,
-        status: &'a StatusHandle,
+        status: &'a LiveStatus,
         stop: CancellationToken,
     ) -> Result<Self> {
         Ok(Self {
@@ -129,11 +130,9 @@ impl<'a> ConsumerGroupMember<'a> {
     /// counters, because they go stale when another process runs the stream.
     fn show(&self, phase: PipelinePhase, reason: StatusReason) {
         self.status.reset();
-        let status = self.status.update(|status| {
-            status.phase = phase;
-            status.reason = Some(reason);
-            status.clone()
-        });
+        self.status.show(phase, Some(reason));
+
+        let status = self.status.get();
         gauges::status(&gauges::PipelineGauges::new(&status.name), &status);
     }
 }

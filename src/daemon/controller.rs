@@ -12,7 +12,7 @@ use driftless_core::backoff;
 use driftless_core::error::{Error, ErrorKind, Result};
 use driftless_core::model::TopicPartition;
 use driftless_engine::gauges;
-use driftless_engine::status::{EngineStatus, LoginStatus, PipelinePhase, StatusHandle};
+use driftless_engine::status::{LoginStatus, PipelinePhase};
 use driftless_engine::status_reason::StatusReason;
 use driftless_lifecycle::{
     LifecycleCommand, Refusal, ReplicationDirection, SiteName, SiteReading, TimelineId,
@@ -27,6 +27,7 @@ use crate::config::{Config, PipelineConfig};
 use crate::daemon::pipelines::{OpenedPipelines, PipelineRoster, RosterEntry};
 use crate::daemon::verdict_monitor::ProtectionMonitor;
 use crate::daemon::{command_lock, lone_primary};
+use crate::pipeline::live_status::LiveStatus;
 use crate::pipeline::pipeline_builder::StopSignals;
 use crate::recovery::direction::{self, ClusterDirections};
 use crate::recovery::execute::PromotionReceipts;
@@ -78,7 +79,7 @@ pub(crate) struct DaemonController {
     written: Config,
     clusters: Vec<ClusterSites>,
     /// They outlive the terms, so that the terminal can show them.
-    statuses: BTreeMap<String, StatusHandle>,
+    statuses: BTreeMap<String, LiveStatus>,
     roster: watch::Sender<PipelineRoster>,
     monitor: Arc<ProtectionMonitor>,
     /// How many terms in a row have had a pipeline that failed.
@@ -94,8 +95,7 @@ impl DaemonController {
     /// Config, for the first pipeline that cannot be opened.
     pub(crate) fn open(written: &Config) -> Result<Self> {
         let roster =
-            OpenedPipelines::open(&Arc::new(written.clone()), &[], &mut StatusHandle::new)?
-                .roster();
+            OpenedPipelines::open(&Arc::new(written.clone()), &[], &mut LiveStatus::new)?.roster();
         let statuses = roster
             .entries
             .iter()
@@ -263,7 +263,7 @@ impl DaemonController {
     }
 
     /// Opens the pipelines that replicate, and shows all. Also returns the statuses of the others.
-    fn open_term(&mut self, plan: &ControllerPlan) -> Result<(OpenedPipelines, Vec<StatusHandle>)> {
+    fn open_term(&mut self, plan: &ControllerPlan) -> Result<(OpenedPipelines, Vec<LiveStatus>)> {
         let idle: BTreeMap<_, _> = self
             .assigned(plan)
             .filter(|(_, one)| one.duty != ControllerDuty::Replicate)
@@ -313,7 +313,7 @@ impl DaemonController {
             let status = self
                 .statuses
                 .entry(name.to_owned())
-                .or_insert_with(|| StatusHandle::new(name));
+                .or_insert_with(|| LiveStatus::new(name));
             status.reset();
             status.clone()
         };
@@ -323,7 +323,7 @@ impl DaemonController {
         let mut statuses = Vec::new();
         for (name, mut sides, lag_budget, assignment) in resting {
             let status = fresh_status(&name);
-            status.update(|status| show(&assignment.duty, status));
+            show(&assignment.duty, &status);
             if assignment.direction.source == SiteName::Dst {
                 sides.reverse();
             }
@@ -342,7 +342,7 @@ impl DaemonController {
                 .all(|entry| entry.status.get().name != *name)
             {
                 status.reset();
-                status.update(|status| status.phase = PipelinePhase::Passive);
+                status.show(PipelinePhase::Passive, None);
                 gauges::status(&gauges::PipelineGauges::new(name), &status.get());
             }
         }
@@ -363,11 +363,7 @@ impl DaemonController {
     }
 
     /// Returns the plan of the next term, once there is a reason for one.
-    async fn watch(
-        &self,
-        plan: &ControllerPlan,
-        running: &[StatusHandle],
-    ) -> Result<ControllerPlan> {
+    async fn watch(&self, plan: &ControllerPlan, running: &[LiveStatus]) -> Result<ControllerPlan> {
         let command = async {
             while self
                 .assigned(plan)
@@ -393,7 +389,7 @@ impl DaemonController {
     async fn watch_topology(
         &self,
         plan: &ControllerPlan,
-        running: &[StatusHandle],
+        running: &[LiveStatus],
     ) -> Result<ControllerPlan> {
         let periods = self.written.timing.periods;
         let is_idle = plan
@@ -418,8 +414,8 @@ impl DaemonController {
             }
             // A pipeline that waits for a site, or for an operator, may point the wrong way by now.
             let is_stuck = running.iter().any(|status| {
-                status
-                    .update(|status| status.phase == PipelinePhase::Held || !status.stall.is_zero())
+                let status = status.get();
+                status.phase == PipelinePhase::Held || !status.stall.is_zero()
             });
             if is_confirmed && !is_idle && !is_stuck && retry_at.is_none() {
                 continue;
@@ -606,7 +602,7 @@ impl DaemonController {
 
     fn has_moved(&self) -> bool {
         self.statuses.values().any(|status| {
-            status.update(|status| {
+            status.engine().read(|status| {
                 [&status.source_login, &status.sink_login].contains(&&LoginStatus::Moved)
             })
         })
@@ -642,26 +638,27 @@ async fn is_unclaimed(sites: &ClusterSites, direction: ReplicationDirection) -> 
     )
 }
 
-fn has_stopped(status: &StatusHandle) -> bool {
-    status.update(|status| status.phase == PipelinePhase::Stopped)
+fn has_stopped(status: &LiveStatus) -> bool {
+    status.get().phase == PipelinePhase::Stopped
 }
 
 /// Sets the status of a pipeline that does not replicate in this term.
-fn show(duty: &ControllerDuty, status: &mut EngineStatus) {
+fn show(duty: &ControllerDuty, status: &LiveStatus) {
     match duty {
         ControllerDuty::Replicate => {}
-        ControllerDuty::Protect(why) => {
-            status.phase = PipelinePhase::Promoted;
-            status.problem = Some(why.clone());
-        }
+        ControllerDuty::Protect(why) => status.update_progress(|progress| {
+            progress.phase = PipelinePhase::Promoted;
+            progress.problem = Some(why.clone());
+        }),
         ControllerDuty::Wait(why) => {
-            status.phase = PipelinePhase::Stopped;
-            status.reason = Some(StatusReason::Problem(why.clone()));
+            status.show(
+                PipelinePhase::Stopped,
+                Some(StatusReason::Problem(why.clone())),
+            );
         }
-        ControllerDuty::Yield => {
-            status.phase = PipelinePhase::Passive;
-            status.reason = Some(StatusReason::Yielding);
-        }
+        ControllerDuty::Yield => status.show(PipelinePhase::Passive, Some(StatusReason::Yielding)),
     }
-    gauges::status(&gauges::PipelineGauges::new(&status.name), status);
+
+    let status = status.get();
+    gauges::status(&gauges::PipelineGauges::new(&status.name), &status);
 }

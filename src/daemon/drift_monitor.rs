@@ -11,13 +11,13 @@ use driftless_core::error::Result;
 use driftless_core::model::time;
 use driftless_core::telemetry::{names, timestamp_seconds};
 use driftless_core::timing::wall_clock;
-use driftless_engine::status::StatusHandle;
 use driftless_lifecycle::TimelineId;
 use driftless_teleport::cluster_summary::{read_authorities, read_vitals};
 use driftless_teleport::vital_items::VitalItemSet;
 use metrics::gauge;
 
 use crate::config::Config;
+use crate::pipeline::live_status::LiveStatus;
 use crate::pipeline::open_pipeline::OpenPipeline;
 use crate::pipeline::{probe, tamper_alarm, verify};
 
@@ -25,7 +25,7 @@ use crate::pipeline::{probe, tamper_alarm, verify};
 pub(crate) async fn watch(
     config: &Config,
     route: &OpenPipeline,
-    status: &StatusHandle,
+    status: &LiveStatus,
 ) -> Infallible {
     let Some(every) = route.pipeline.verify_every else {
         return std::future::pending().await;
@@ -50,7 +50,10 @@ pub(crate) async fn watch(
         gauge!(names::LAST_VERIFY, "pipeline" => route.pipeline.name.clone())
             .set(timestamp_seconds(route.local.state().verified));
         tokio::time::sleep(route.timing.periods.guard).await;
-        if !status.update(|status| status.consistent && status.difference.is_none()) {
+        if !status
+            .engine()
+            .read(|status| status.consistent && status.difference.is_none())
+        {
             continue;
         }
         let suspicion = if route.is_cluster() {
@@ -72,7 +75,7 @@ pub(crate) async fn watch(
         };
         let found = match compared.await {
             Ok(verified) if verified.equal => {
-                status.update(|status| status.is_compared = status.changes == before.changes);
+                status.engine().note_equal(&before);
                 due = Instant::now() + every;
                 pause = route.timing.periods.guard;
                 continue;
@@ -98,7 +101,7 @@ pub(crate) async fn watch(
         if let Some(found) = found {
             tracing::error!(pipeline = %route.id, "{found}; find out who else writes there, or to the source");
             route.local.note(|state| state.found = Some(found.clone()));
-            status.update(|status| status.difference = Some(found));
+            status.engine().request_repair(found);
         }
     }
 }

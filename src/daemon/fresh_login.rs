@@ -9,9 +9,10 @@ use std::sync::Arc;
 use driftless_core::endpoint::{BackendInspector, FreshLogin, PipelineSide};
 use driftless_core::model::UnixMicros;
 use driftless_core::timing::{TimingSettings, wall_clock};
-use driftless_engine::status::{LoginStatus, StatusHandle};
+use driftless_engine::status::LoginStatus;
 use tokio::time::{sleep, timeout};
 
+use crate::pipeline::live_status::LiveStatus;
 use crate::state_dir::StateDir;
 
 /// One side of a running pipeline.
@@ -24,7 +25,7 @@ impl WatchedSide {
     /// Shows the result of each login in `status`. After a move, the controller opens the pipeline anew.
     pub(super) async fn watch(
         &self,
-        status: &StatusHandle,
+        status: &LiveStatus,
         local: &StateDir,
         timing: TimingSettings,
     ) -> Infallible {
@@ -76,7 +77,7 @@ impl WatchedSide {
     }
 
     /// Logs in once, out of turn.
-    pub(super) async fn notice_move(&self, status: &StatusHandle, timing: TimingSettings) {
+    pub(super) async fn notice_move(&self, status: &LiveStatus, timing: TimingSettings) {
         if let Ok(Ok(login)) = timeout(timing.limits.answer, self.inspector.log_in()).await
             && login.has_moved
         {
@@ -84,20 +85,16 @@ impl WatchedSide {
         }
     }
 
-    fn show(&self, status: &StatusHandle, login: LoginStatus) {
-        status.update(|status| {
-            let shown = match self.side {
-                PipelineSide::Source => &mut status.source_login,
-                PipelineSide::Sink => &mut status.sink_login,
-            };
-            // Before its first claim, a pipeline reports that itself.
-            if std::mem::discriminant(shown) != std::mem::discriminant(&login)
-                && status.epoch > 0
-                && let Some(problem) = login.problem()
-            {
-                tracing::warn!(pipeline = status.name, side = %self.side, "{problem}");
-            }
-            *shown = login;
-        });
+    fn show(&self, status: &LiveStatus, login: LoginStatus) {
+        let before = status.engine().note_login(self.side, login.clone());
+        let status = status.get();
+
+        // Before its first claim, a pipeline reports that itself.
+        if std::mem::discriminant(&before) != std::mem::discriminant(&login)
+            && status.epoch > 0
+            && let Some(problem) = login.problem()
+        {
+            tracing::warn!(pipeline = status.name, side = %self.side, "{problem}");
+        }
     }
 }

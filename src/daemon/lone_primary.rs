@@ -10,7 +10,7 @@ use driftless_core::control_record::ControlLease;
 use driftless_core::error::Result;
 use driftless_core::model::{DataLayout, OwnerId};
 use driftless_core::timing::TimingSettings;
-use driftless_engine::status::{PipelinePhase, StatusHandle};
+use driftless_engine::status::PipelinePhase;
 use driftless_engine::status_reason::StatusReason;
 use driftless_lifecycle::{ReplicationDirection, SiteName};
 use tokio::time::{Instant, sleep};
@@ -19,6 +19,7 @@ use tokio_util::sync::CancellationToken;
 use crate::config::{AnyPipeline, Config};
 use crate::daemon::pipelines::OpenedPipelines;
 use crate::owner;
+use crate::pipeline::live_status::LiveStatus;
 use crate::pipeline::pipeline_builder::{StopSignals, halt_on};
 use crate::recovery::direction;
 use crate::recovery::sites::ClusterSites;
@@ -55,7 +56,7 @@ pub(super) async fn protect(
     written: &Config,
     sites: &ClusterSites,
     direction: ReplicationDirection,
-    statuses: &[StatusHandle],
+    statuses: &[LiveStatus],
     stop: &CancellationToken,
 ) {
     let config = Arc::new(Config {
@@ -67,7 +68,7 @@ pub(super) async fn protect(
     });
     let mut status_of = |name: &str| {
         let known = statuses.iter().find(|status| status.get().name == name);
-        known.cloned().unwrap_or_else(|| StatusHandle::new(name))
+        known.cloned().unwrap_or_else(|| LiveStatus::new(name))
     };
 
     let mut last_error = None;
@@ -107,12 +108,15 @@ pub(super) async fn protect(
             );
         }
         for name in config.names() {
-            status_of(name).update(|status| {
-                status.phase = PipelinePhase::Promoted;
-                status.reason = error.clone().map(StatusReason::Failed);
-                // Without an error, another process has the lease, and this one no longer knows the backup.
-                status.backup.take_if(|_| error.is_none());
-            });
+            let status = status_of(name);
+            status.show(
+                PipelinePhase::Promoted,
+                error.clone().map(StatusReason::Failed),
+            );
+            // Without an error, another process has the lease, and this one no longer knows the backup.
+            if error.is_none() {
+                status.report(|reports| reports.backup = None);
+            }
         }
         last_error = error;
         stop.run_until_cancelled(sleep(config.timing.periods.retry))

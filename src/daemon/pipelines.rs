@@ -16,7 +16,7 @@ use driftless_core::timing::wall_clock;
 use driftless_core::transform::RowTransform;
 use driftless_engine::diff::comparison_counts::ComparisonCounts;
 use driftless_engine::pipeline::RepairRequest;
-use driftless_engine::status::{EngineStatus, PipelinePhase, StatusHandle};
+use driftless_engine::status::{EngineStatus, PipelinePhase};
 use driftless_engine::status_reason::StatusReason;
 use driftless_journal::relay::{AckPolicy, JournalRelay};
 use futures_util::future::join_all;
@@ -37,6 +37,7 @@ use crate::objects::run::RecordingAnnouncer;
 use crate::objects::{self, ObjectRoute};
 use crate::owner;
 use crate::pipeline::control_socket::{self, ControlRequest, ControlSocketServer, REPAIR_STOPPED};
+use crate::pipeline::live_status::LiveStatus;
 use crate::pipeline::open_pipeline::{FollowedSource, OpenPipeline};
 use crate::pipeline::pipeline_builder::{self, StopSignals, halt_on};
 use crate::pipeline::probe::inspect;
@@ -67,7 +68,7 @@ pub(crate) struct PipelineRoster {
 
 #[derive(Clone)]
 pub(crate) struct RosterEntry {
-    pub status: StatusHandle,
+    pub status: LiveStatus,
     pub lag_budget: Duration,
     /// The names of its source and its destination.
     pub sides: [String; 2],
@@ -75,14 +76,14 @@ pub(crate) struct RosterEntry {
 
 /// An opened pipeline.
 struct OpenJob {
-    status: StatusHandle,
+    status: LiveStatus,
     lag_budget: Duration,
     sides: PipelineKind,
     logins: Vec<WatchedSide>,
     backup: Option<Box<ContinuousBackup>>,
     stand_in: Option<Box<StandIn>>,
     /// The status of the cluster's state, if this pipeline follows it in this process.
-    leader: Option<StatusHandle>,
+    leader: Option<LiveStatus>,
     /// Cancelled once it has ended. Its phase is also `Stopped` for a moment when it loses a topic's partition.
     ended: CancellationToken,
 }
@@ -98,12 +99,7 @@ enum PipelineKind {
 impl OpenJob {
     /// Runs the pipeline. If it fails, its history goes on for as long as one of its `peers` keeps the process alive.
     /// An auth server on the replica never ends a backup (P16).
-    async fn run(
-        self,
-        config: &Config,
-        stops: StopSignals,
-        peers: Vec<StatusHandle>,
-    ) -> Result<()> {
+    async fn run(self, config: &Config, stops: StopSignals, peers: Vec<LiveStatus>) -> Result<()> {
         let name = self.status.get().name;
         let leader = self.leader.clone();
         let term = stops.term.clone();
@@ -207,7 +203,7 @@ impl OpenedPipelines {
     pub(crate) fn open(
         config: &Arc<Config>,
         lost: &[&str],
-        status_of: &mut dyn FnMut(&str) -> StatusHandle,
+        status_of: &mut dyn FnMut(&str) -> LiveStatus,
     ) -> Result<Self> {
         let mut all = Self {
             config: Arc::clone(config),
@@ -376,7 +372,7 @@ impl OpenedPipelines {
     }
 
     /// Returns the status of each pipeline.
-    pub(crate) fn statuses(&self) -> Vec<StatusHandle> {
+    pub(crate) fn statuses(&self) -> Vec<LiveStatus> {
         self.jobs.iter().map(|job| job.status.clone()).collect()
     }
 
@@ -523,14 +519,12 @@ impl OpenedPipelines {
 }
 
 /// Shows that a pipeline has ended, and saves its error for `status`.
-fn report_end(local: &StateDir, status: &StatusHandle, ended: &Result<()>) {
+fn report_end(local: &StateDir, status: &LiveStatus, ended: &Result<()>) {
     let error = ended.as_ref().err().map(Error::to_string);
     if let Some(error) = &error {
         local.save_end_reason(error);
     }
-    status.update(|status| {
-        (status.phase, status.reason) = (PipelinePhase::Stopped, error.map(StatusReason::Failed))
-    });
+    status.show(PipelinePhase::Stopped, error.map(StatusReason::Failed));
 }
 
 /// Runs a pipeline. If its source is a partition of a Kafka topic, runs it only while the consumer group assigns that
@@ -538,8 +532,8 @@ fn report_end(local: &StateDir, status: &StatusHandle, ended: &Result<()>) {
 async fn whenever_assigned(
     config: &Config,
     mut route: OpenPipeline,
-    status: StatusHandle,
-    leader: Option<StatusHandle>,
+    status: LiveStatus,
+    leader: Option<LiveStatus>,
     stops: StopSignals,
 ) -> Result<()> {
     let Some(topic) = route.source.topic.clone() else {
@@ -585,8 +579,8 @@ async fn whenever_assigned(
 async fn run_pipeline(
     config: &Config,
     route: &mut OpenPipeline,
-    status: StatusHandle,
-    leader: Option<StatusHandle>,
+    status: LiveStatus,
+    leader: Option<LiveStatus>,
     stops: &StopSignals,
 ) -> Result<()> {
     let id = route.id.clone();
@@ -681,7 +675,7 @@ async fn run_pipeline(
 
 /// Stands by until this process owns the cluster's state, so that one process owns all of a
 /// cluster. Returns false if there is no such pipeline, or if it has failed.
-async fn follow_leader(leader: Option<&StatusHandle>, status: &StatusHandle) -> bool {
+async fn follow_leader(leader: Option<&LiveStatus>, status: &LiveStatus) -> bool {
     let Some(leader) = leader else { return false };
     loop {
         let EngineStatus {
@@ -690,14 +684,10 @@ async fn follow_leader(leader: Option<&StatusHandle>, status: &StatusHandle) -> 
             reason,
             ..
         } = leader.get();
-        status.update(|status| {
-            status.phase = if phase == PipelinePhase::Passive {
-                phase
-            } else {
-                PipelinePhase::Starting
-            };
-            status.reason = reason.filter(|_| phase == PipelinePhase::Passive);
-        });
+        match phase {
+            PipelinePhase::Passive => status.show(phase, reason),
+            _ => status.show(PipelinePhase::Starting, None),
+        }
 
         match phase {
             PipelinePhase::Stopped => return false,
@@ -723,7 +713,7 @@ async fn leave(route: &OpenPipeline) {
 async fn saving_progress<T>(
     config: &Config,
     route: &OpenPipeline,
-    status: &StatusHandle,
+    status: &LiveStatus,
     pipeline: impl Future<Output = T>,
 ) -> T {
     let applied = &route.source.topic;
@@ -731,9 +721,9 @@ async fn saving_progress<T>(
     let note = async {
         let mut is_noted = false;
         loop {
-            applied
-                .iter()
-                .for_each(|topic| status.update(|status| status.delay = topic.delay(wall_clock())));
+            if let Some(topic) = applied {
+                status.engine().note_source_delay(topic.delay(wall_clock()));
+            }
             tokio::time::sleep(route.timing.periods.tick).await;
             let status = status.get();
             if let (Some(complete), true) = (
@@ -775,13 +765,13 @@ async fn saving_progress<T>(
 /// Retries if a side does not answer: this machine may boot before the servers do, and not every service manager
 /// restarts a process forever. Retries a refusal only if the pipeline has connected to the same sides before, on any
 /// machine: an operator is then probably changing passwords, or a disk is missing, and the backup must go on (P16).
-async fn connect(route: &mut OpenPipeline, status: &StatusHandle) -> Result<()> {
+async fn connect(route: &mut OpenPipeline, status: &LiveStatus) -> Result<()> {
     let mut tried = 0_u32;
     let mut has_connected = route.local.sides() == route.sides();
     loop {
         let connected = waiting("the source and the destination to answer", route.connect()).await;
-        status.update(|status| {
-            status.reason = connected
+        status.update_progress(|progress| {
+            progress.reason = connected
                 .as_ref()
                 .err()
                 .map(|error| StatusReason::Failed(error.to_string()));
@@ -836,7 +826,7 @@ async fn has_backup_of_both_sides(route: &OpenPipeline) -> bool {
 /// Returns the routes of the control socket. `requests` takes requests for a repair.
 fn router(
     route: &OpenPipeline,
-    status: &StatusHandle,
+    status: &LiveStatus,
     requests: mpsc::Sender<RepairRequest>,
 ) -> axum::Router {
     let source = Arc::clone(&route.source.source);
@@ -863,7 +853,7 @@ fn router(
 
 /// Waits until the stream has shown a `period` without a change that ends now or later. Returns false as soon as it brings
 /// one, or proves nothing.
-async fn is_quiet(status: &StatusHandle, period: Duration) -> bool {
+async fn is_quiet(status: &LiveStatus, period: Duration) -> bool {
     let Some(since) = status.get().quiet_since else {
         return false;
     };

@@ -57,8 +57,7 @@ impl ProtectionMonitor {
     /// Returns the status of each pipeline of the current term.
     pub(crate) fn views(&self) -> Vec<PipelineStatus> {
         let entries = self.roster.borrow().entries.clone();
-        let view = |status| PipelineStatus::from(&status);
-        entries.iter().map(|one| view(one.status.get())).collect()
+        entries.iter().map(|one| one.status.view()).collect()
     }
 
     /// Returns the verdict on `views` at the time `now`.

@@ -15,7 +15,7 @@ use driftless_core::error::{Error, Result};
 use driftless_core::model::UnixMicros;
 use driftless_core::telemetry::names;
 use driftless_core::timing::TimingSettings;
-use driftless_engine::status::{ObjectStatus, ScanProgress, StatusHandle};
+use driftless_engine::status::ScanProgress;
 use driftless_objects as objects;
 use driftless_objects::layout::ObjectLayout;
 use driftless_objects::object_verdict::SyncTask;
@@ -26,6 +26,7 @@ use futures_util::TryStreamExt as _;
 use metrics::counter;
 
 use crate::config::{Config, ObjectPipeline};
+use crate::pipeline::live_status::{LiveStatus, ObjectStatus};
 use crate::state_dir::StateDir;
 
 /// Both sides of a pipeline that copies objects.
@@ -35,7 +36,7 @@ pub(crate) struct ObjectRoute {
     /// The pipeline's directory for local state.
     pub local: StateDir,
     /// The pipeline's status.
-    pub status: StatusHandle,
+    pub status: LiveStatus,
     pub copier: Arc<ObjectCopier>,
     /// The periods, and the limits for an answer.
     pub timing: TimingSettings,
@@ -47,14 +48,14 @@ impl ObjectRoute {
     /// # Errors
     /// Config, if this build cannot open a side.
     pub(crate) fn open(config: &Config, pipeline: &ObjectPipeline) -> Result<Self> {
-        Self::open_with(config, pipeline, StatusHandle::new(&pipeline.name))
+        Self::open_with(config, pipeline, LiveStatus::new(&pipeline.name))
     }
 
     /// Like [`ObjectRoute::open`], for a pipeline that reports to `status`.
     pub(crate) fn open_with(
         config: &Config,
         pipeline: &ObjectPipeline,
-        status: StatusHandle,
+        status: LiveStatus,
     ) -> Result<Self> {
         let local = StateDir::new(&config.state_dir, &pipeline.name);
         let layout = pipeline.src.layout;
@@ -125,7 +126,7 @@ impl ObjectRoute {
                 bytes: tally.listed.bytes,
                 ..ScanProgress::default()
             };
-            self.status.update(|status| status.walk = walk);
+            self.status.update_progress(|progress| progress.walk = walk);
             progress(tally);
         };
         pass(&self.copier, task, "", tally, &progress).await?;
@@ -227,8 +228,8 @@ fn problem(tally: &SyncTally) -> Option<String> {
 }
 
 /// Counts an object that has arrived in the destination.
-fn count(id: &str, status: &StatusHandle, bytes: u64) {
-    status.update(|status| status.changes += 1);
+fn count(id: &str, status: &LiveStatus, bytes: u64) {
+    status.update_progress(|progress| progress.changes += 1);
     counter!(names::CHANGES, "pipeline" => id.to_owned()).increment(1);
     counter!(names::BYTES, "pipeline" => id.to_owned()).increment(bytes);
 }

@@ -5,7 +5,7 @@ use std::time::Instant;
 use driftless_core::error::{Error, Result};
 use driftless_core::telemetry::waits::waiting;
 use driftless_core::timing::wall_clock;
-use driftless_engine::status::{ObjectStatus, PipelinePhase};
+use driftless_engine::status::PipelinePhase;
 use driftless_engine::status_reason::StatusReason;
 use driftless_objects::object_verdict::SyncTask;
 use driftless_objects::store::ObjectSkipReason;
@@ -16,6 +16,7 @@ use crate::objects::run::frontier;
 use crate::objects::{ObjectRoute, check, problem, warnings};
 use crate::owner;
 use crate::pipeline::control_socket::{self, ControlRequest, LocalProcessState};
+use crate::pipeline::live_status::ObjectStatus;
 use crate::pipeline::reports::{CloneReport, VerifyReport};
 use crate::pipeline::status::{PipelineState, PipelineStatus, positions};
 
@@ -30,7 +31,7 @@ pub(crate) async fn copy_all(
     waiting("the source and the destination to answer", route.connect()).await?;
     route
         .status
-        .update(|status| status.phase = PipelinePhase::Snapshot);
+        .update_progress(|progress| progress.phase = PipelinePhase::Snapshot);
     route.pass(task, tally, &|_| {}).await?;
     route.note_listing(known, begun, tally, true);
     route.local.save_cursor("");

@@ -12,7 +12,7 @@ use driftless_core::telemetry::names;
 use driftless_core::telemetry::waits::waiting;
 use driftless_core::timing::wall_clock;
 use driftless_engine::gauges::{self, PipelineGauges};
-use driftless_engine::status::{ObjectStatus, PipelinePhase, StatusHandle};
+use driftless_engine::status::PipelinePhase;
 use driftless_engine::status_reason::StatusReason;
 use driftless_objects::object_verdict::SyncTask;
 use driftless_objects::store::ObjectSkipReason;
@@ -28,6 +28,7 @@ use crate::objects::announcements::{AnnouncedSessions, RecordingProgress};
 use crate::objects::listing_schedule::ListingSchedule;
 use crate::objects::{ObjectRoute, problem, warnings};
 use crate::pipeline::control_socket::{self, ControlRequest, ControlSocketServer};
+use crate::pipeline::live_status::{LiveStatus, ObjectStatus};
 use crate::pipeline::pipeline_builder::{self, StopSignals};
 
 /// How often to poll the schedule, the announcements and the status.
@@ -41,7 +42,7 @@ const DAY: UnixMicros = 86_400_000_000;
 /// The audit pipeline that announces new recordings to a pipeline of objects.
 pub(crate) struct RecordingAnnouncer {
     /// The status of the pipeline that copies the audit events.
-    pub status: StatusHandle,
+    pub status: LiveStatus,
     /// The recordings that the audit pipeline has announced.
     pub queue: Arc<AnnouncedSessions>,
 }
@@ -51,7 +52,7 @@ struct ObjectPipelineRunner<'a> {
     route: &'a ObjectRoute,
     announcer: Option<RecordingAnnouncer>,
     /// The status of the cluster's state, or else of the announcer.
-    leader: Option<StatusHandle>,
+    leader: Option<LiveStatus>,
     /// Asks for a full listing at once.
     relist: &'a Notify,
     known: Mutex<ObjectStatus>,
@@ -74,7 +75,7 @@ pub(crate) fn frontier(complete: Option<UnixMicros>) -> Checkpoint {
 pub(crate) async fn run(
     route: &ObjectRoute,
     announcer: Option<RecordingAnnouncer>,
-    leader: Option<StatusHandle>,
+    leader: Option<LiveStatus>,
     stops: StopSignals,
 ) -> Result<()> {
     let _ownership = match pipeline_builder::own(&route.local, &route.status, &stops.term).await {
@@ -103,7 +104,7 @@ pub(crate) async fn run(
 async fn follow(
     route: &ObjectRoute,
     announcer: Option<RecordingAnnouncer>,
-    leader: Option<StatusHandle>,
+    leader: Option<LiveStatus>,
     relist: &Notify,
     stops: &StopSignals,
 ) -> Result<()> {
@@ -151,7 +152,11 @@ async fn connect(route: &ObjectRoute) -> Result<()> {
                 pause_after(route, &error, failures, route.timing.periods.retry).await;
             }
             connected => {
-                return connected.inspect(|()| route.status.update(|status| status.reason = None));
+                return connected.inspect(|()| {
+                    route
+                        .status
+                        .update_progress(|progress| progress.reason = None)
+                });
             }
         }
     }
@@ -160,9 +165,9 @@ async fn connect(route: &ObjectRoute) -> Result<()> {
 /// Reports a failure, and pauses before the retry.
 async fn pause_after(route: &ObjectRoute, error: &Error, failures: u32, longest: Duration) {
     let pause = backoff::pause(Duration::from_millis(500), longest, failures);
-    route
-        .status
-        .update(|status| status.reason = Some(StatusReason::Failed(error.to_string())));
+    route.status.update_progress(|progress| {
+        progress.reason = Some(StatusReason::Failed(error.to_string()))
+    });
     gauges::objects_failed(&route.pipeline.name, error, failures);
     tokio::time::sleep(pause).await;
 }
@@ -287,10 +292,10 @@ impl ObjectPipelineRunner<'_> {
     fn report_listing(&self, begun: UnixMicros, tally: &SyncTally, is_full: bool) {
         let id = &self.route.pipeline.name;
         let mut known = self.known.lock();
-        let is_first = self.route.status.update(|status| {
-            status.heads += 1;
-            status.reason = None;
-            status.heads == 1
+        let is_first = self.route.status.update_progress(|progress| {
+            progress.heads += 1;
+            progress.reason = None;
+            progress.heads == 1
         });
         let objects = tally.listed.objects;
         let copied = tally.missing.objects + tally.outdated.objects;
@@ -321,7 +326,7 @@ impl ObjectPipelineRunner<'_> {
         let before = self
             .route
             .status
-            .update(|status| std::mem::replace(&mut status.problem, problem.clone()));
+            .update_progress(|progress| std::mem::replace(&mut progress.problem, problem.clone()));
         if let Some(problem) = problem.filter(|problem| Some(problem) != before.as_ref()) {
             tracing::error!(pipeline = self.route.pipeline.name, "{problem}");
         }
@@ -401,22 +406,24 @@ impl ObjectPipelineRunner<'_> {
                 Duration::from_micros((wall_clock() - at).max(0).unsigned_abs())
                     .saturating_sub(usual_age)
             };
-            self.route.status.update(|status| {
-                status.left_out = known.left_out;
-                status.objects = Some(known);
-                status.complete = complete;
-                status.frontier = frontier(complete);
-                status.consistent = complete.is_some();
-                status.lag = complete.map(late);
-                status.lag_changes = Some(open);
-                status.phase = match status.lag {
+            self.route.status.update_progress(|progress| {
+                progress.left_out = known.left_out;
+                progress.complete = complete;
+                progress.frontier = frontier(complete);
+                progress.consistent = complete.is_some();
+                progress.lag = complete.map(late);
+                progress.lag_changes = Some(open);
+                progress.phase = match progress.lag {
                     _ if is_passive => PipelinePhase::Passive,
                     None => PipelinePhase::Snapshot,
                     Some(lag) if lag.as_secs() > 0 || open > 0 => PipelinePhase::CatchingUp,
                     Some(_) => PipelinePhase::Following,
                 };
-                gauges::status(&gauges, status);
             });
+            self.route
+                .status
+                .report(|reports| reports.objects = Some(known));
+            gauges::status(&gauges, &self.route.status.get());
             tokio::time::sleep(POLL).await;
         }
     }

@@ -9,10 +9,11 @@ use driftless_core::convert::ItemBodyEditor;
 use driftless_core::model::TopicPartition;
 use driftless_core::store::RowStore;
 use driftless_core::telemetry::{names, timestamp_seconds};
-use driftless_engine::status::{PipelinePhase, StatusHandle};
+use driftless_engine::status::PipelinePhase;
 use driftless_teleport::cluster_summary::{self, ClusterSummary};
 use metrics::gauge;
 
+use crate::pipeline::live_status::LiveStatus;
 use crate::pipeline::open_pipeline::OpenPipeline;
 use crate::state_dir::StateDir;
 
@@ -48,7 +49,7 @@ pub(crate) async fn note(local: &StateDir, store: &dyn RowStore, bodies: &dyn It
 /// Notes the pins of a cluster as soon as its replica is complete, and keeps the metric of its drills up to date.
 pub(crate) fn watch(
     route: &OpenPipeline,
-    status: StatusHandle,
+    status: LiveStatus,
 ) -> impl Future<Output = Infallible> + use<> {
     let can_be_drilled = route.pipeline.is_standby() && route.sink.control.is_some();
     let local = route.local.clone();
@@ -64,9 +65,9 @@ pub(crate) fn watch(
         loop {
             gauge!(names::LAST_DRILL, "pipeline" => name.clone())
                 .set(timestamp_seconds(local.state().drilled));
+            let status = status.get();
             if Instant::now() >= next
-                && status
-                    .update(|status| status.consistent || status.phase == PipelinePhase::Passive)
+                && (status.consistent || status.phase == PipelinePhase::Passive)
             {
                 note(&local, &*store, &*codec).await;
                 next = Instant::now() + periods.tables;

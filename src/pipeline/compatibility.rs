@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use driftless_core::error::Result;
 use driftless_core::model::CheckFinding;
-use driftless_engine::status::StatusHandle;
 
+use crate::pipeline::live_status::LiveStatus;
 use crate::pipeline::open_pipeline::OpenPipeline;
 
 /// How often a running pipeline repeats the comparison, because clocks drift.
@@ -53,7 +53,7 @@ pub(crate) async fn warn(route: &OpenPipeline, mut logged: Vec<CheckFinding>) ->
 /// Runs `pipeline`, and until it ends logs the results of [`warnings`] and follows the schema.
 pub(crate) async fn with_warnings<T>(
     route: &OpenPipeline,
-    status: &StatusHandle,
+    status: &LiveStatus,
     pipeline: impl Future<Output = T>,
 ) -> T {
     let watch = async {

@@ -16,13 +16,13 @@ use axum::http::{Method, StatusCode};
 use axum::routing::get;
 use axum::{Json, Router};
 use driftless_core::error::{Error, Result};
-use driftless_engine::status::StatusHandle;
 use hyper_util::rt::TokioIo;
 use serde_json::Value;
 use tokio::net::{UnixListener, UnixStream};
 use tokio_util::sync::CancellationToken;
 
 use crate::pipeline::http_server::serve;
+use crate::pipeline::live_status::LiveStatus;
 use crate::pipeline::status::PipelineStatus;
 use crate::state_dir::{StateDir, unusable};
 
@@ -80,10 +80,10 @@ pub(crate) fn answer(result: Result<Value>) -> ControlResponse {
 }
 
 /// Returns the routes that every pipeline has.
-pub(crate) fn router(status: StatusHandle) -> Router {
+pub(crate) fn router(status: LiveStatus) -> Router {
     Router::new().route(
         ControlRequest::Status.path(),
-        get(move || async move { Json(PipelineStatus::from(&status.get())) }),
+        get(move || async move { Json(status.view()) }),
     )
 }
 
@@ -346,7 +346,7 @@ mod tests {
 
         let away =
             axum::routing::post(|| async { answer(Err(Error::transient("the source is away"))) });
-        let router = router(StatusHandle::new("stream")).route(ControlRequest::Repair.path(), away);
+        let router = router(LiveStatus::new("stream")).route(ControlRequest::Repair.path(), away);
         let client = async {
             assert!(
                 matches!(status(&local, TIMEOUT).await, Ok(LocalProcessState::Answers(view)) if view.name == "stream")

@@ -9,11 +9,11 @@ use driftless_core::model::FindingSeverity;
 use driftless_core::telemetry::waits::{of_pipeline, waiting};
 use driftless_engine::phase::copy_once;
 use driftless_engine::pipeline::EnginePipeline as Work;
-use driftless_engine::status::StatusHandle;
 use tokio_util::sync::CancellationToken;
 
 use crate::config::{Config, PipelineConfig};
 use crate::owner;
+use crate::pipeline::live_status::LiveStatus;
 use crate::pipeline::open_pipeline::OpenPipeline;
 use crate::pipeline::reports::CloneReport;
 use crate::pipeline::{ca_pins, compatibility, hold, pipeline_builder, schema_sync};
@@ -38,7 +38,7 @@ pub(crate) async fn once(
 pub(crate) async fn copy(
     config: &Config,
     pipeline: &PipelineConfig,
-    status: StatusHandle,
+    status: LiveStatus,
     stop: CancellationToken,
 ) -> Result<Option<CloneReport>> {
     let mut route = OpenPipeline::open(config, pipeline)?;

@@ -8,6 +8,7 @@ pub(crate) mod copy;
 pub(crate) mod hold;
 pub(crate) mod http_server;
 pub(crate) mod lane_writer;
+pub(crate) mod live_status;
 pub(crate) mod open_pipeline;
 pub(crate) mod pipeline_builder;
 pub(crate) mod probe;

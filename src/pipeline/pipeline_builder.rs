@@ -17,6 +17,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::config::{Config, SnapshotConfig};
 use crate::owner::{self, PipelineOwnership};
+use crate::pipeline::live_status::LiveStatus;
 use crate::pipeline::open_pipeline::OpenPipeline;
 use crate::pipeline::replaced_items::{ReplacedItemsFile, SaveOccasion};
 use crate::state_dir::StateDir;
@@ -47,10 +48,11 @@ pub(crate) fn pipeline(
     route: &OpenPipeline,
     config: &Config,
     owner: OwnerId,
-    status: StatusHandle,
+    status: LiveStatus,
     stop: CancellationToken,
 ) -> EnginePipeline {
     let configured = &route.pipeline;
+    let status = status.hand_to_engine();
     let given = config.permissions;
     let starts_with_diff = given.starts_with_diff || configured.snapshot == SnapshotConfig::Diff;
     EnginePipeline {
@@ -116,7 +118,7 @@ pub(crate) fn observer(route: &OpenPipeline, config: &Config) -> EnginePipeline 
         route,
         config,
         owner,
-        StatusHandle::new(&route.pipeline.name),
+        LiveStatus::new(&route.pipeline.name),
         CancellationToken::new(),
     )
 }
@@ -144,16 +146,14 @@ pub(crate) fn replaced(
 /// Stopped, if told to stop while it waits. Config, if the state directory cannot be used.
 pub(crate) async fn own(
     local: &StateDir,
-    status: &StatusHandle,
+    status: &LiveStatus,
     stop: &CancellationToken,
 ) -> Result<PipelineOwnership> {
     let mut waits = false;
     loop {
         if let Some(ownership) = owner::acquire(local)? {
             if waits {
-                status.update(|status| {
-                    (status.phase, status.reason) = (PipelinePhase::Starting, None)
-                });
+                status.show(PipelinePhase::Starting, None);
             }
             return Ok(ownership);
         }
@@ -165,10 +165,7 @@ pub(crate) async fn own(
                 pipeline = %id,
                 "another process of this machine runs a pipeline of this name; standing by; {advice}"
             );
-            status.update(|status| {
-                status.phase = PipelinePhase::Passive;
-                status.reason = Some(StatusReason::Locked(advice));
-            });
+            status.show(PipelinePhase::Passive, Some(StatusReason::Locked(advice)));
         }
         stop.run_until_cancelled(tokio::time::sleep(LOCK_POLL))
             .await

@@ -71,7 +71,7 @@ impl ReplacedItemsFile {
     fn is_needed(&self) -> bool {
         let SaveOccasion { is_seeded, status } = &self.occasion;
         (*is_seeded && self.local.complete().is_none())
-            || status.update(|status| status.difference.is_some())
+            || status.read(|status| status.difference.is_some())
     }
 }
 

@@ -7,8 +7,9 @@ use driftless_core::error::CommandObjection;
 use driftless_core::error::{ErrorKind, Result};
 use driftless_core::model::{CheckFinding, FindingSeverity};
 use driftless_core::timing::wall_clock;
-use driftless_engine::status::{EngineStatus, StatusHandle};
+use driftless_engine::status::EngineStatus;
 
+use crate::pipeline::live_status::LiveStatus;
 use crate::pipeline::open_pipeline::OpenPipeline;
 
 /// Returns the destination, if it gets the schema of its source.
@@ -23,7 +24,7 @@ pub(crate) fn database(route: &OpenPipeline) -> Option<&dyn DatabaseAdmin> {
 /// Calls [`DatabaseAdmin::align`] with the source's current tables. If the pipeline is `running`, first lets it catch up.
 pub(crate) async fn align(
     route: &OpenPipeline,
-    running: Option<&StatusHandle>,
+    running: Option<&LiveStatus>,
     how: SchemaAlignment,
 ) -> Result<Vec<CheckFinding>> {
     let Some(database) = route.sink.database.as_ref().filter(|one| one.sees_source()) else {
@@ -31,10 +32,10 @@ pub(crate) async fn align(
     };
     let mut tables = route.source.store.tables().await?;
     let now = wall_clock();
-    let is_behind = |status: &mut EngineStatus| {
+    let is_behind = |status: &EngineStatus| {
         !status.consistent || status.complete < Some(now) || status.is_any_table_due()
     };
-    while running.is_some_and(|status| status.update(is_behind)) {
+    while running.is_some_and(|status| status.engine().read(is_behind)) {
         tokio::time::sleep(route.timing.periods.tick / 4).await;
     }
     // Nothing can be added to a definition that is outdated. A stopped table is compared when it runs again.
@@ -65,7 +66,7 @@ pub(crate) fn log(route: &OpenPipeline, finding: &CheckFinding) {
 }
 
 /// Follows the source's schema for ever.
-pub(crate) async fn follow<T>(route: &OpenPipeline, status: &StatusHandle) -> T {
+pub(crate) async fn follow<T>(route: &OpenPipeline, status: &LiveStatus) -> T {
     /// LIMIT: the pause is this many times as long as a round that has left errors. A foreign key that fails has read
     /// whole tables, and kept the pipeline from writing.
     const REST: u32 = 5;
@@ -73,7 +74,7 @@ pub(crate) async fn follow<T>(route: &OpenPipeline, status: &StatusHandle) -> T 
     let mut logged = Vec::new();
     let mut failing = None;
     while database(route).is_some() {
-        while !status.update(|status| status.consistent) {
+        while !status.get().consistent {
             tokio::time::sleep(route.timing.periods.tick / 4).await;
         }
         let begun = Instant::now();
@@ -82,8 +83,8 @@ pub(crate) async fn follow<T>(route: &OpenPipeline, status: &StatusHandle) -> T 
             Ok(found) => found,
             Err(error) => {
                 if failing.get_or_insert(begun).elapsed() > pause * 2 {
-                    status.update(|status| {
-                        status.schema_problem =
+                    status.report(|reports| {
+                        reports.schema_problem =
                             Some(format!("the schemas are not compared: {error}"))
                     });
                 }
@@ -105,7 +106,7 @@ pub(crate) async fn follow<T>(route: &OpenPipeline, status: &StatusHandle) -> T 
         if problem.is_some() {
             pause = (begun.elapsed() * REST).clamp(pause, pause * 20);
         }
-        status.update(|status| status.schema_problem = problem);
+        status.report(|reports| reports.schema_problem = problem);
         before = found;
         logged = lasting;
         failing = None;

@@ -8,13 +8,12 @@ use driftless_core::model::{Checkpoint, Position, TopicPartition, commit_time};
 use driftless_core::source::{CaptureMethod, CaptureProfile};
 use driftless_core::telemetry::waits;
 use driftless_engine::session_plan;
-use driftless_engine::status::{
-    BackupStatus, EngineStatus, LoginStatus, ObjectStatus, PipelinePhase,
-};
+use driftless_engine::status::{EngineStatus, LoginStatus, PipelinePhase};
 use driftless_engine::status_reason::StatusReason;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
+use crate::pipeline::live_status::{BackupStatus, ObjectStatus};
 use crate::pipeline::status_reasons::StatusReasons;
 use crate::verdict::ProtectionVerdict;
 
@@ -302,8 +301,8 @@ impl From<&EngineStatus> for PipelineStatus {
             changes: status.changes,
             gaps: status.gaps,
             left_out: status.left_out,
-            objects: status.objects.clone(),
-            backup: status.backup.clone(),
+            objects: None,
+            backup: None,
             unfit: None,
             partitions: Vec::new(),
         }
@@ -370,12 +369,7 @@ pub(crate) fn unready(status: &EngineStatus, budget: std::time::Duration) -> Opt
                     return Some(reasons(status).to_string());
                 }
                 Some(lag) if lag > budget + status.feed_delay() => lag,
-                Some(_) => {
-                    return status
-                        .problem
-                        .clone()
-                        .or_else(|| status.schema_problem.clone());
-                }
+                Some(_) => return status.problem.clone(),
             };
             format!(
                 "{:.1} s behind; `lag_budget` allows {:.1} s",
@@ -412,7 +406,6 @@ pub(crate) fn reasons(status: &EngineStatus) -> StatusReasons {
         status.refusal.clone().map(StatusReason::Refused),
         status.problem.clone().map(StatusReason::Problem),
         login_problem(status).map(StatusReason::Problem),
-        status.schema_problem.clone().map(StatusReason::Problem),
         waits.map(StatusReason::Waiting),
     ];
     outage(status)

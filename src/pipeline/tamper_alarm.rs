@@ -10,10 +10,10 @@ use driftless_core::telemetry::names;
 use driftless_core::timing::wall_clock;
 use driftless_engine::diff::missing_events;
 use driftless_engine::gauges;
-use driftless_engine::status::StatusHandle;
 use metrics::gauge;
 
 use crate::config::{Config, SnapshotConfig};
+use crate::pipeline::live_status::LiveStatus;
 use crate::pipeline::open_pipeline::OpenPipeline;
 use crate::pipeline::reports::VerifyReport;
 
@@ -37,23 +37,19 @@ pub(crate) async fn read(route: &OpenPipeline) -> Result<Option<TamperAlarm>> {
 }
 
 /// Keeps `status` and the metric at what the replica has recorded.
-pub(crate) async fn watch(route: &OpenPipeline, status: &StatusHandle) -> Infallible {
+pub(crate) async fn watch(route: &OpenPipeline, status: &LiveStatus) -> Infallible {
     if control(route).is_none() {
         return std::future::pending().await;
     }
     let metric = gauge!(names::AUDIT_TAMPERED, "pipeline" => route.pipeline.name.clone());
     loop {
-        let before = status.get().tamper_alarm;
-        let recorded = crate::pipeline::probe::in_time(route, read(route)).await;
-        let is_raised = status.update(|status| {
-            // A lane may have raised it meanwhile. The pipeline reports a replica that does not answer.
-            if let Ok(recorded) = recorded
-                && status.tamper_alarm == before
-            {
-                status.tamper_alarm = recorded;
-            }
-            status.tamper_alarm.is_some()
-        });
+        let before = status.get();
+        // The pipeline reports a replica that does not answer.
+        if let Ok(recorded) = crate::pipeline::probe::in_time(route, read(route)).await {
+            status.engine().note_recorded_alarm(&before, recorded);
+        }
+
+        let is_raised = status.get().tamper_alarm.is_some();
         metric.set(u8::from(is_raised));
         tokio::time::sleep(route.timing.periods.guard).await;
     }

@@ -14,13 +14,13 @@ use driftless_engine::clock::RealClock;
 use driftless_engine::diff::compare::RowDifference;
 use driftless_engine::diff::verify;
 use driftless_engine::session_plan;
-use driftless_engine::status::StatusHandle;
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
 use crate::config::{Config, PipelineConfig};
 use crate::owner;
 use crate::pipeline::control_socket::{self, ControlRequest, LocalProcessState, REPAIR_STOPPED};
+use crate::pipeline::live_status::LiveStatus;
 use crate::pipeline::open_pipeline::OpenPipeline;
 use crate::pipeline::reports::VerifyReport;
 use crate::pipeline::status::positions;
@@ -209,7 +209,7 @@ async fn repair_copy(config: &Config, pipeline: &PipelineConfig) -> Result<u64> 
     let stop = CancellationToken::new();
     let (requests, mut repairs) = mpsc::channel(1);
     let owner = ownership.owner().clone();
-    let shared = StatusHandle::new(&pipeline.name);
+    let shared = LiveStatus::new(&pipeline.name);
     let record = probe::inspect(&route).await?;
     let mut work = pipeline_builder::pipeline(&route, config, owner, shared.clone(), stop.clone());
     if record.is_some_and(|record| session_plan::newest_clone(&[record.frontier()]) > 0) {

@@ -9,7 +9,6 @@ use std::sync::Arc;
 use driftless_core::batch_pool::BatchPool;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{ChangeBatch, ChangeOp, DataLayout, HistoryRange, RowChange, family};
-use driftless_engine::status::StatusHandle;
 use driftless_journal::pitr::{
     EmptyStore, RecoveryPoint, RecoveryTarget as Resolved, ReplaySource, ReplaySpeed, SpanSummary,
     find_point, survey,
@@ -20,6 +19,7 @@ use driftless_teleport::filter::item_classes;
 use tokio_util::sync::CancellationToken;
 
 use crate::config::{Config, PipelineConfig};
+use crate::pipeline::live_status::LiveStatus;
 use crate::pipeline::open_pipeline::OpenPipeline;
 use crate::pipeline::reports::{PlannedChanges, ReplayReport};
 use crate::pipeline::source_readers::ReadOnlyJournal;
@@ -71,7 +71,7 @@ pub(crate) async fn replay(
     pipeline: &PipelineConfig,
     log: &ReadOnlyJournal,
     options: &ReplayOptions,
-    status: StatusHandle,
+    status: LiveStatus,
     stop: CancellationToken,
 ) -> Result<Option<ReplayReport>> {
     let speed = options

@@ -9,7 +9,6 @@ use std::sync::Arc;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{BackendItem, HistoryRange, commit_time};
 use driftless_core::store::RowStore as _;
-use driftless_engine::status::StatusHandle;
 use driftless_journal::pitr::{
     RecoveryPoint, ReplaySource, ReplaySpeed, SnapshotStore, SpanSummary, base, survey,
 };
@@ -20,6 +19,7 @@ use driftless_journal::{
 use tokio_util::sync::CancellationToken;
 
 use crate::config::{Config, PipelineConfig};
+use crate::pipeline::live_status::LiveStatus;
 use crate::pipeline::open_pipeline::OpenPipeline;
 use crate::pipeline::reports::RestoreReport;
 use crate::pipeline::source_readers::ReadOnlyJournal;
@@ -50,7 +50,7 @@ pub(crate) async fn restore(
     log: &ReadOnlyJournal,
     at: &HistoryBound,
     options: WriteOptions,
-    status: StatusHandle,
+    status: LiveStatus,
     stop: CancellationToken,
 ) -> Result<Option<RestoreReport>> {
     let work = PastRun {

@@ -11,12 +11,12 @@ use driftless_core::model::{
 use driftless_core::page_reader::each_row;
 use driftless_core::telemetry::waits::waiting;
 use driftless_engine::admission::{Overrides, WriteRefusal, admit};
-use driftless_engine::status::StatusHandle;
 use driftless_journal::JournalReader;
 use driftless_journal::pitr::SnapshotStore;
 use driftless_teleport::test_cluster::TestClusterComparison;
 use tokio_util::sync::CancellationToken;
 
+use crate::pipeline::live_status::LiveStatus;
 use crate::pipeline::open_pipeline::OpenPipeline;
 use crate::pitr::history_writer::PastRun;
 use crate::pitr::journal::HistoryBound;
@@ -71,7 +71,7 @@ impl PastRun<'_> {
             route,
             &past,
             needs,
-            StatusHandle::new(&self.configured.name),
+            LiveStatus::new(&self.configured.name),
             stop,
         ));
         waiting("the test cluster to take the first state", filling).await

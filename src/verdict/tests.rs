@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use driftless_core::model::{BrakeHold, DetectedDamage};
-use driftless_engine::status::BackupStatus;
 use driftless_engine::status_reason::StatusReason;
 use jiff::SignedDuration;
 
@@ -11,6 +10,7 @@ use super::ConcernKind::*;
 use super::ProtectionLevel::{Degraded, Protected, Unknown, Unprotected};
 use super::safeguards::DestinationRole;
 use super::*;
+use crate::pipeline::live_status::BackupStatus;
 use crate::pipeline::status::{PipelineState, PipelineStatus};
 
 const NOW: Timestamp = Timestamp::constant(1_800_000_000, 0);

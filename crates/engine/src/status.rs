@@ -1,10 +1,14 @@
 //! The status that a running pipeline publishes.
+//!
+//! Only the engine writes it. Others read it, and tell the engine what it cannot see, by the methods `note_…` and
+//! [`StatusHandle::request_repair`].
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
 use driftless_core::append_only::TamperAlarm;
+use driftless_core::endpoint::PipelineSide;
 use driftless_core::model::{BrakeHold, Checkpoint, UnixMicros};
 use driftless_core::source::{CaptureMethod, CaptureProfile, CompletenessEvidence};
 use parking_lot::{Mutex, MutexGuard};
@@ -82,7 +86,7 @@ pub struct EngineStatus {
     pub delay: Duration,
     /// How the source gets its changes, if it is polled.
     pub feed: Option<CaptureProfile>,
-    /// Set by whoever has found both sides equal, until the next change arrives.
+    /// Whether both sides were [found equal](StatusHandle::note_equal), until the next change arrives.
     pub is_compared: bool,
     /// When the source's stream last brought a new row. Deletes do not count, because rows expire.
     pub last_write: Option<UnixMicros>,
@@ -122,8 +126,6 @@ pub struct EngineStatus {
     pub repaired: u64,
     /// Number of changes since the start that were left out because the sink cannot hold their items.
     pub left_out: u64,
-    /// Set if the pipeline copies objects.
-    pub objects: Option<ObjectStatus>,
     /// Why the pipeline is not ready, or what it waits for.
     pub reason: Option<StatusReason>,
     /// The sink's reason for refusing the last commit, in one sentence. Cleared when the sink accepts a commit.
@@ -134,17 +136,13 @@ pub struct EngineStatus {
     pub source_login: LoginStatus,
     /// The same for the destination.
     pub sink_login: LoginStatus,
-    /// Set by whoever has found that the schemas of both sides differ in a way that a person must correct.
-    pub schema_problem: Option<String>,
     /// The hold that the destination has recorded, until the replica has caught up after its acceptance.
     pub hold: Option<BrakeHold>,
-    /// Set by whoever has found that the sink differs from the source. The pipeline repairs it, unless the brake trips,
+    /// How the sink was [found to differ](StatusHandle::request_repair). The pipeline repairs it, unless the brake trips,
     /// and then clears this sentence.
     pub difference: Option<String>,
     /// The attempts to change or remove audit events that no operator has cleared yet.
     pub tamper_alarm: Option<TamperAlarm>,
-    /// Set by whoever backs up the pipeline's source.
-    pub backup: Option<BackupStatus>,
 }
 
 /// The result of a fresh login. Open connections outlive a moved name and a changed password.
@@ -188,37 +186,6 @@ pub struct StaleTable {
     pub error: Option<String>,
     /// Whether its resync is running or comes next. If not, it waits for the next retry.
     pub is_due: bool,
-}
-
-/// What is known of a replica of objects.
-#[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-pub struct ObjectStatus {
-    /// The replica has every object that the source had at this time, except those that are left out.
-    pub listed: Option<jiff::Timestamp>,
-    /// Number of objects that the last listing could not copy.
-    pub left_out: u64,
-    /// One sentence for each reason, with the first names.
-    pub warnings: Vec<String>,
-    /// Number of sessions that have ended, and whose recordings the source does not have yet.
-    pub awaited: u64,
-}
-
-/// How current the backup of a pipeline is.
-#[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-pub struct BackupStatus {
-    /// Whether the pipeline has a replica, too. If not, its lag is that of the backup.
-    pub has_replica: bool,
-    /// The time up to which the backup has every change; `None` until this process knows one.
-    pub complete: Option<jiff::Timestamp>,
-    /// The time from which on it has them without a gap. It may also have earlier periods.
-    pub earliest: Option<jiff::Timestamp>,
-    /// Whether its newest snapshot should hold a cluster, and has no item at all.
-    #[serde(default)]
-    pub is_empty: bool,
-    /// The time up to which it has the cluster's audit events and recordings, by the names of their pipelines.
-    pub members: std::collections::BTreeMap<String, Option<jiff::Timestamp>>,
-    /// Why the last attempt has failed, or has left something out.
-    pub error: Option<String>,
 }
 
 impl EngineStatus {
@@ -348,9 +315,50 @@ impl StatusHandle {
         self.lock().clone()
     }
 
+    /// Returns the result of `look`, without a copy of the status. `look` must not use this handle.
+    pub fn read<T>(&self, look: impl FnOnce(&EngineStatus) -> T) -> T {
+        look(&self.lock())
+    }
+
     /// Changes the status, and returns the result of `change`.
-    pub fn update<T>(&self, change: impl FnOnce(&mut EngineStatus) -> T) -> T {
+    pub(crate) fn update<T>(&self, change: impl FnOnce(&mut EngineStatus) -> T) -> T {
         change(&mut self.lock())
+    }
+
+    /// Asks the pipeline to repair its sink. `difference` says in one sentence what is wrong with it.
+    pub fn request_repair(&self, difference: String) {
+        self.lock().difference = Some(difference);
+    }
+
+    /// Notes that a comparison has found both sides equal. That counts only if no change has been committed since
+    /// `before`, the status at its beginning.
+    pub fn note_equal(&self, before: &EngineStatus) {
+        let mut status = self.lock();
+        status.is_compared = status.changes == before.changes;
+    }
+
+    /// Notes how far the source lags behind the store of which it is a copy.
+    pub fn note_source_delay(&self, delay: Duration) {
+        self.lock().delay = delay;
+    }
+
+    /// Notes what a new connection to a side has shown. Returns what the one before had shown.
+    pub fn note_login(&self, side: PipelineSide, login: LoginStatus) -> LoginStatus {
+        let mut status = self.lock();
+        let known = match side {
+            PipelineSide::Source => &mut status.source_login,
+            PipelineSide::Sink => &mut status.sink_login,
+        };
+        std::mem::replace(known, login)
+    }
+
+    /// Notes the alarm that the sink has `recorded`. Does nothing if a lane has raised one since `before`, the status
+    /// from before the record was read.
+    pub fn note_recorded_alarm(&self, before: &EngineStatus, recorded: Option<TamperAlarm>) {
+        let mut status = self.lock();
+        if status.tamper_alarm == before.tamper_alarm {
+            status.tamper_alarm = recorded;
+        }
     }
 
     /// Makes this the status of a stream that does not run yet. Only the name and the counters stay.
@@ -376,7 +384,7 @@ impl StatusHandle {
     }
 
     /// Forgets the source's heads, because this process does not run the stream any more.
-    pub fn forget_lag(&self) {
+    pub(crate) fn forget_lag(&self) {
         *self.lag() = LagTracker::default();
         *self.0.unconfirmed.lock() = [None; 2];
     }

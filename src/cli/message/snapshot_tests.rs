@@ -7,7 +7,6 @@ use std::path::Path;
 use driftless_core::error::{CommandObjection, Error};
 use driftless_core::model::{BrakeHold, Checkpoint, DetectedDamage, FindingSeverity, HeldBacklog};
 use driftless_engine::admission::{Overrides, WriteRefusal, admit};
-use driftless_engine::status::BackupStatus;
 use driftless_engine::status_reason::StatusReason;
 use driftless_lifecycle::{BySite, Refusal, SiteName, SitePair};
 use driftless_teleport::cluster_summary::ClusterSummary;
@@ -17,6 +16,7 @@ use serde_json::json;
 
 use super::{COLUMNS, TerminalStyle, UserMessage, refusal};
 use crate::cli::{print, receipts, replay, restore};
+use crate::pipeline::live_status::BackupStatus;
 use crate::pipeline::reports::ReplayReport;
 use crate::pipeline::status::ProcessStatus;
 use crate::verdict::{PipelineSafeguards, judge};

@@ -21,6 +21,7 @@ use self::recovery_window::recovery_window;
 use self::sites::sites;
 use crate::cli::print::number;
 use crate::owner::host;
+use crate::pipeline::live_status::BackupStatus;
 use crate::pipeline::protection_overview::{self, ProtectionOverview};
 use crate::pipeline::status::{PipelineState, reasons, unready};
 use crate::pipeline::status_reasons::StatusReasons;
@@ -34,6 +35,8 @@ const PAGE: &str = include_str!("page.html");
 pub(crate) struct PipelineInfo<'p> {
     /// The pipeline's current status.
     pub status: EngineStatus,
+    /// How current its backup is, if it has one.
+    pub backup: Option<BackupStatus>,
     /// The names of the pipeline's source and destination.
     pub sides: &'p [String; 2],
     /// Its `lag_budget`.
@@ -129,6 +132,7 @@ fn is_active(status: &EngineStatus) -> bool {
 fn section(shown: &PipelineInfo<'_>, now: UnixMicros) -> Value {
     let PipelineInfo {
         status,
+        backup,
         sides,
         budget,
         overview,
@@ -187,16 +191,18 @@ fn section(shown: &PipelineInfo<'_>, now: UnixMicros) -> Value {
         .collect();
     let safeguards = overview
         .filter(|_| is_active(status))
-        .map_or(context! {}, |one| safeguards::safeguards(one, status, now));
+        .map_or(context! {}, |one| {
+            safeguards::safeguards(one, status, backup.as_ref(), now)
+        });
 
     // Audit events and recordings are where the cluster's state is.
     let leading = overview
         .map(|one| &one.pipeline)
         .filter(|one| one.leader.is_none() && !one.is_member);
     let sites = leading.map(|pipeline| sites(pipeline, status, sides));
-    let window = periods.filter(|_| leading.is_some()).and_then(|periods| {
-        recovery_window(periods, status.backup.as_ref(), &history.holds(now), now)
-    });
+    let window = periods
+        .filter(|_| leading.is_some())
+        .and_then(|periods| recovery_window(periods, backup.as_ref(), &history.holds(now), now));
     let route = match state {
         PipelineState::Promoted => sides[0].clone(),
         _ => sides.join(" → "),
@@ -228,6 +234,7 @@ mod tests {
 
         let pipeline = PipelineInfo {
             status,
+            backup: None,
             sides: &["sqlite /a".to_owned(), "sqlite /<i>".to_owned()],
             budget,
             overview: None,

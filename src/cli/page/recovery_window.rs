@@ -2,11 +2,11 @@
 //! Its coordinates are percentages.
 
 use driftless_core::model::{UnixMicros, time};
-use driftless_engine::status::BackupStatus;
 use driftless_lifecycle::{ForkCause, TimelineFork};
 use serde::Serialize;
 
 use super::span;
+use crate::pipeline::live_status::BackupStatus;
 use crate::pitr::restorable_periods::{HistoryPeriods, TimePeriod, without};
 
 const SECOND: UnixMicros = 1_000_000;

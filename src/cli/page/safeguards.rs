@@ -2,13 +2,14 @@
 //! authorities, and its recent changes.
 
 use driftless_core::model::{ChangeOp, DataLayout, UnixMicros, time};
-use driftless_engine::status::{BackupStatus, EngineStatus, PipelinePhase};
+use driftless_engine::status::{EngineStatus, PipelinePhase};
 use driftless_teleport::cert_authority::{CertAuthority, PrivateKeyStorage};
 use minijinja::{Value, context};
 
 use super::span;
 use crate::cli::print::number;
 use crate::config::AnyPipeline;
+use crate::pipeline::live_status::BackupStatus;
 use crate::pipeline::protection_overview::{ClassChangeCount, ProtectionOverview};
 use crate::verdict::OLD_BACKUP;
 
@@ -18,11 +19,12 @@ const OLD_DRILL: f64 = 2.0 * 86_400.0;
 pub(super) fn safeguards(
     overview: &ProtectionOverview,
     status: &EngineStatus,
+    backup: Option<&BackupStatus>,
     now: UnixMicros,
 ) -> Value {
     // All else is about the replica.
     if status.phase == PipelinePhase::Promoted {
-        return context! { tiles => Vec::from_iter(backup_tile(&overview.pipeline, status, now)) };
+        return context! { tiles => Vec::from_iter(backup_tile(&overview.pipeline, backup, now)) };
     }
 
     let cluster = overview.cluster.iter().flat_map(|cluster| cluster.own());
@@ -32,7 +34,7 @@ pub(super) fn safeguards(
             || one.keys == PrivateKeyStorage::Missing
     });
     context! {
-        tiles => tiles(overview, status, now),
+        tiles => tiles(overview, status, backup, now),
         authorities => main.into_iter().map(authority).collect::<Value>(),
         others => others.iter().map(|one| &*one.kind).collect::<Vec<_>>().join(", "),
         is_watched => overview.pipeline.verify_every.is_some(),
@@ -48,6 +50,7 @@ fn tiles(
         ..
     }: &ProtectionOverview,
     status: &EngineStatus,
+    backup: Option<&BackupStatus>,
     now: UnixMicros,
 ) -> Vec<Value> {
     let aged = |at, old| aged(at, old, now);
@@ -88,7 +91,7 @@ fn tiles(
                 "`driftless verify`",
             ),
         });
-    let backup = backup_tile(pipeline, status, now);
+    let backup = backup_tile(pipeline, backup, now);
     let drill = pipeline
         .is_standby()
         .then(|| tile("Last drill", aged(*drilled, OLD_DRILL), "`driftless drill`"));
@@ -98,12 +101,16 @@ fn tiles(
         .collect()
 }
 
-fn backup_tile(pipeline: &AnyPipeline, status: &EngineStatus, now: UnixMicros) -> Option<Value> {
+fn backup_tile(
+    pipeline: &AnyPipeline,
+    backup: Option<&BackupStatus>,
+    now: UnixMicros,
+) -> Option<Value> {
     const TITLE: &str = "Last backup";
 
     let Some(BackupStatus {
         complete, error, ..
-    }) = &status.backup
+    }) = backup
     else {
         let is_cluster = pipeline.src.layout() == DataLayout::Cluster && !pipeline.src.is_topic();
         let advice = "set `backup` in the configuration";

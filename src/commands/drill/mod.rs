@@ -25,7 +25,6 @@ use driftless_core::endpoint::{EndpointSettings, ScratchStore};
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{DataLayout, FindingSeverity, UnixMicros};
 use driftless_core::timing::wall_clock;
-use driftless_engine::status::StatusHandle;
 use driftless_teleport::cluster_summary::{self, ClusterSummary};
 use driftless_teleport::filter::item_classes::ItemClass;
 use driftless_teleport::init::below;
@@ -45,6 +44,7 @@ use crate::commands::standby::isolated;
 use crate::config::{BackupConfig, Config, PipelineConfig, StandbyConfig};
 use crate::pipeline::ca_pins;
 use crate::pipeline::copy::copy;
+use crate::pipeline::live_status::LiveStatus;
 use crate::pipeline::scratch_folder::ScratchFolder;
 use crate::pitr::resolver::BackupHistory;
 use crate::pitr::restore::{WriteOptions, restore};
@@ -216,7 +216,7 @@ pub(crate) async fn drill(
             let copying = copy(
                 &filling,
                 &filling.pipelines[0],
-                StatusHandle::new(&pipeline.name),
+                LiveStatus::new(&pipeline.name),
                 stop.clone(),
             );
             Box::pin(copying)
@@ -291,7 +291,7 @@ pub(crate) async fn of_backup(
         &log,
         &at,
         WriteOptions::default(),
-        StatusHandle::new(&name),
+        LiveStatus::new(&name),
         stop.clone(),
     );
     Box::pin(restoring)

@@ -13,7 +13,7 @@ use driftless_core::telemetry::waits::{WaitGuard, waiting};
 use driftless_core::timing::wall_clock;
 use driftless_engine::admission::{Overrides, WriteRefusal, admit};
 use driftless_engine::session_plan::SessionPlan;
-use driftless_engine::status::{EngineStatus, PipelinePhase, StatusHandle};
+use driftless_engine::status::{EngineStatus, PipelinePhase};
 use driftless_engine::status_reason::StatusReason;
 use futures_util::future::{join_all, try_join_all};
 use parking_lot::Mutex;
@@ -23,6 +23,7 @@ use super::{PromotionCandidate, StopServers, planned};
 use crate::commands::promote::PromotionReceipt;
 use crate::config::{Config, LaneCount, PipelineConfig};
 use crate::daemon::pipelines::OpenedPipelines;
+use crate::pipeline::live_status::LiveStatus;
 use crate::pipeline::open_pipeline::OpenPipeline;
 use crate::pipeline::status_reasons::StatusReasons;
 use crate::pipeline::{probe, schema_sync, source_readers, status, verify};
@@ -179,7 +180,7 @@ async fn bring_last_changes(
     let mut work = OpenedPipelines::open(
         &Arc::new(running),
         &lost.iter().map(String::as_str).collect::<Vec<_>>(),
-        &mut StatusHandle::new,
+        &mut LiveStatus::new,
     )?;
     let truncates = Arc::new(planned::TruncateGuard::default());
     if is_planned {
@@ -324,7 +325,7 @@ async fn goal(
 async fn wait_and_verify<'a>(
     config: &Config,
     route: &'a OpenPipeline,
-    running: Option<(&'a StatusHandle, &CatchUpGoal)>,
+    running: Option<(&'a LiveStatus, &CatchUpGoal)>,
     confirmed: Overrides,
     is_planned: bool,
     receipt: &mut PromotionReceipt,
@@ -405,7 +406,7 @@ async fn wait_and_verify<'a>(
 /// A source that a running pipeline watches, with its last write before the comparison.
 struct QuietSource<'a> {
     route: &'a OpenPipeline,
-    status: &'a StatusHandle,
+    status: &'a LiveStatus,
     last_write: Option<UnixMicros>,
 }
 
@@ -425,7 +426,7 @@ impl QuietSource<'_> {
     }
 }
 
-async fn until_silent(route: &OpenPipeline, status: Option<&StatusHandle>) {
+async fn until_silent(route: &OpenPipeline, status: Option<&LiveStatus>) {
     while status.is_none_or(|status| status.get().silence < route.timing.limits.progress) {
         tokio::time::sleep(POLL).await;
     }
@@ -500,7 +501,7 @@ pub(super) async fn compare(config: &Config, pipeline: &PipelineConfig) -> Resul
 /// Waits until `goal` is reached.
 pub(super) async fn wait_for_goal(
     route: &OpenPipeline,
-    shared: &StatusHandle,
+    shared: &LiveStatus,
     goal: &CatchUpGoal,
 ) -> Result<()> {
     let limits = &route.timing.limits;

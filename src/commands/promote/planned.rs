@@ -10,12 +10,12 @@ use driftless_core::telemetry::waits::waiting;
 use driftless_core::timing::wall_clock;
 use driftless_core::transform::RowTransform;
 use driftless_engine::preflight::holds_records;
-use driftless_engine::status::StatusHandle;
 use futures_util::future::try_join_all;
 
 use super::catch_up::{CatchUpGoal, compare, wait_for_goal};
 use super::source_probe;
 use crate::config::Config;
+use crate::pipeline::live_status::LiveStatus;
 use crate::pipeline::open_pipeline::OpenPipeline;
 use crate::pipeline::probe;
 
@@ -55,7 +55,7 @@ fn emptied(what: &str) -> Error {
 /// servers were said to be stopped.
 pub(super) async fn last_changes(
     config: &Config,
-    running: &[(&OpenPipeline, &StatusHandle)],
+    running: &[(&OpenPipeline, &LiveStatus)],
     stop_servers: StopServers<'_>,
 ) -> Result<UnixMicros> {
     let mut filled = Vec::new();
@@ -96,7 +96,7 @@ pub(super) async fn last_changes(
 }
 
 /// Compares the state of clusters for a quarter of the time, because the operator may take long. Returns a difference.
-async fn keep_comparing(config: &Config, running: &[(&OpenPipeline, &StatusHandle)]) -> Error {
+async fn keep_comparing(config: &Config, running: &[(&OpenPipeline, &LiveStatus)]) -> Error {
     let mut took = Duration::ZERO;
     loop {
         tokio::time::sleep(config.timing.periods.guard.max(took * 3)).await;
@@ -114,7 +114,7 @@ async fn keep_comparing(config: &Config, running: &[(&OpenPipeline, &StatusHandl
 
 /// Waits until the replica has all that the source has now, and until the source's last write is some seconds old.
 /// Returns false if there was another one meanwhile.
-async fn is_drained(config: &Config, route: &OpenPipeline, status: &StatusHandle) -> Result<bool> {
+async fn is_drained(config: &Config, route: &OpenPipeline, status: &LiveStatus) -> Result<bool> {
     if route.source.topic.is_some() {
         // Other processes may apply the topic, so `status` does not show its writes.
         let is_quiet = source_probe::is_quiet(config, route).await?;

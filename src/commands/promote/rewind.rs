@@ -10,7 +10,6 @@ use driftless_core::error::{CommandObjection, Error, Result};
 use driftless_core::model::{BrakeHold, DataLayout, DetectedDamage};
 use driftless_core::telemetry::waits::waiting;
 use driftless_engine::session_plan;
-use driftless_engine::status::StatusHandle;
 use driftless_teleport::rewind_review::RewindConsequences;
 use jiff::Timestamp;
 use tokio_util::sync::CancellationToken;
@@ -22,6 +21,7 @@ use crate::commands::promote::FailoverOptions;
 use crate::commands::rewind_review::{EncodedLog, RewindReviewer, add_kept, scratch_route};
 use crate::config::{BackupConfig, Config, PipelineConfig};
 use crate::daemon::command_lock::own;
+use crate::pipeline::live_status::LiveStatus;
 use crate::pipeline::open_pipeline::OpenPipeline;
 use crate::pipeline::replaced_items::{OverwrittenItems, UnrecordedItems};
 use crate::pipeline::scratch_folder::ScratchFolder;
@@ -104,7 +104,7 @@ impl EarlierState {
             }
         };
         let bound = HistoryBound::Time(at.as_microsecond());
-        let status = StatusHandle::new(&fill.name);
+        let status = LiveStatus::new(&fill.name);
         let restoring = Box::pin(restore(
             config,
             &fill,
@@ -202,7 +202,7 @@ impl EarlierState {
             ..BrakeHold::new(DetectedDamage::Rewind, Timestamp::now())
         };
         hold::edit(&route, |_| Some(hold.clone())).await?;
-        let status = StatusHandle::new(&pipeline.name);
+        let status = LiveStatus::new(&pipeline.name);
         let mut work = pipeline_builder::pipeline(
             &route,
             config,

@@ -16,7 +16,6 @@ use driftless_core::model::{BackendItem, HistoryRange, PipelineId, SourceTable};
 use driftless_core::store::RowStore;
 use driftless_core::timing::wall_clock;
 use driftless_engine::replication_mode::ReplicationMode;
-use driftless_engine::status::StatusHandle;
 use driftless_journal::pitr::{RecoveryPoint, ReplaySource, ReplaySpan, ReplaySpeed, find_point};
 use driftless_journal::relay::blocking;
 use driftless_journal::time_range;
@@ -26,6 +25,7 @@ use tokio_util::sync::CancellationToken;
 use crate::config::{Config, PipelineConfig as Configured};
 use crate::owner;
 use crate::pipeline::lane_writer::LaneWriter;
+use crate::pipeline::live_status::LiveStatus;
 use crate::pipeline::open_pipeline::OpenPipeline;
 use crate::pipeline::pipeline_builder::{self, halt_on};
 use crate::pipeline::source_readers::ReadOnlyJournal;
@@ -243,7 +243,7 @@ impl<'c> PastRun<'c> {
         route: OpenPipeline,
         past: &ReplaySource,
         needs: u64,
-        status: StatusHandle,
+        status: LiveStatus,
         stop: CancellationToken,
     ) -> Result<bool> {
         let ownership = self.own()?;

@@ -393,7 +393,7 @@ impl SimRun {
         for process in &mut self.processes {
             let told = process
                 .status
-                .update(|status| (status.consistent, status.phase, status.gaps, status.epoch));
+                .read(|status| (status.consistent, status.phase, status.gaps, status.epoch));
             let (consistent, state, gaps, its_epoch) = told;
             if consistent && state == PipelinePhase::Gap {
                 return Err(format!(
@@ -935,12 +935,12 @@ impl SimRun {
             .sink
             .record(&self.id)
             .and_then(|record| record.lanes.iter().map(|lane| lane.epoch).max());
-        let follows = |status: &mut EngineStatus| {
+        let follows = |status: &EngineStatus| {
             status.consistent
                 && status.phase == PipelinePhase::Following
                 && Some(status.epoch) == epoch
         };
-        if !process.status.update(follows) {
+        if !process.status.read(follows) {
             return false;
         }
         // Such a process must end by itself, and its successor must make the sink equal.

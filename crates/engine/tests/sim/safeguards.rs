@@ -348,7 +348,7 @@ struct ProcessClient {
 
 impl ProcessClient {
     fn epoch(&self) -> u64 {
-        self.status.update(|status| status.epoch)
+        self.status.read(|status| status.epoch)
     }
 
     /// Runs `request` under the next fault of `site`.

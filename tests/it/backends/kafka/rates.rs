@@ -14,7 +14,7 @@ use driftless_core::source::Source;
 use driftless_testkit::bench::Measurement;
 use driftless_testkit::kafka::{self, PATIENCE, name, site, streams, until_applied};
 use driftless_testkit::teleport::{PgDb, items, uuid};
-use driftless_testkit::test_size::{figure, pick};
+use driftless_testkit::test_size::pick;
 use driftless_testkit::{port, postgres};
 use rdkafka::consumer::{BaseConsumer, Consumer as _};
 use rdkafka::message::{BorrowedMessage, OwnedMessage};

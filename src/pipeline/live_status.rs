@@ -1,0 +1,238 @@
+//! The status of a pipeline that this process has: the engine's, and beside it what only the program knows.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use driftless_core::model::{Checkpoint, UnixMicros};
+use driftless_engine::status::{EngineStatus, PipelinePhase, ScanProgress, StatusHandle};
+use driftless_engine::status_reason::StatusReason;
+use parking_lot::Mutex;
+
+use super::status::PipelineStatus;
+
+/// The status of a pipeline, which other tasks can read. All clones share one status.
+#[derive(Clone, Debug)]
+pub(crate) struct LiveStatus {
+    engine: StatusHandle,
+    progress: Arc<Mutex<Option<ProgramProgress>>>,
+    reports: Arc<Mutex<MonitorReports>>,
+}
+
+/// How far a pipeline is while no engine runs it: before and after the engine, or because it copies objects or only
+/// fills a backup. The fields mean what those of [`EngineStatus`] mean, and are shown in their place.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct ProgramProgress {
+    pub phase: PipelinePhase,
+    pub reason: Option<StatusReason>,
+    pub problem: Option<String>,
+    pub consistent: bool,
+    pub complete: Option<UnixMicros>,
+    pub frontier: Checkpoint,
+    pub lag: Option<Duration>,
+    pub lag_changes: Option<u64>,
+    pub heads: u64,
+    pub walk: ScanProgress,
+    pub changes: u64,
+    pub left_out: u64,
+}
+
+/// What the tasks beside the engine have found.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct MonitorReports {
+    /// Set if the pipeline's source is backed up.
+    pub backup: Option<BackupStatus>,
+    /// Set if the pipeline copies objects.
+    pub objects: Option<ObjectStatus>,
+    /// How the schemas of both sides differ in a way that a person must correct.
+    pub schema_problem: Option<String>,
+}
+
+/// What is known of a replica of objects.
+#[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub struct ObjectStatus {
+    /// The replica has every object that the source had at this time, except those that are left out.
+    pub listed: Option<jiff::Timestamp>,
+    /// Number of objects that the last listing could not copy.
+    pub left_out: u64,
+    /// One sentence for each reason, with the first names.
+    pub warnings: Vec<String>,
+    /// Number of sessions that have ended, and whose recordings the source does not have yet.
+    pub awaited: u64,
+}
+
+/// How current the backup of a pipeline is.
+#[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub struct BackupStatus {
+    /// Whether the pipeline has a replica, too. If not, its lag is that of the backup.
+    pub has_replica: bool,
+    /// The time up to which the backup has every change; `None` until this process knows one.
+    pub complete: Option<jiff::Timestamp>,
+    /// The time from which on it has them without a gap. It may also have earlier periods.
+    pub earliest: Option<jiff::Timestamp>,
+    /// Whether its newest snapshot should hold a cluster, and has no item at all.
+    #[serde(default)]
+    pub is_empty: bool,
+    /// The time up to which it has the cluster's audit events and recordings, by the names of their pipelines.
+    pub members: BTreeMap<String, Option<jiff::Timestamp>>,
+    /// Why the last attempt has failed, or has left something out.
+    pub error: Option<String>,
+}
+
+impl ProgramProgress {
+    /// Goes on from where the engine has stopped.
+    fn after(engine: EngineStatus) -> Self {
+        Self {
+            phase: engine.phase,
+            reason: engine.reason,
+            problem: engine.problem,
+            consistent: engine.consistent,
+            complete: engine.complete,
+            frontier: engine.frontier,
+            lag: engine.lag,
+            lag_changes: engine.lag_changes,
+            heads: engine.heads,
+            walk: engine.walk,
+            changes: engine.changes,
+            left_out: engine.left_out,
+        }
+    }
+
+    fn in_place_of(self, engine: EngineStatus) -> EngineStatus {
+        EngineStatus {
+            phase: self.phase,
+            reason: self.reason,
+            problem: self.problem,
+            consistent: self.consistent,
+            complete: self.complete,
+            frontier: self.frontier,
+            lag: self.lag,
+            lag_changes: self.lag_changes,
+            heads: self.heads,
+            walk: self.walk,
+            changes: self.changes,
+            left_out: self.left_out,
+            ..engine
+        }
+    }
+}
+
+impl LiveStatus {
+    /// Creates the status of a pipeline that does not run yet.
+    pub(crate) fn new(name: &str) -> Self {
+        Self {
+            engine: StatusHandle::new(name),
+            progress: Arc::default(),
+            reports: Arc::default(),
+        }
+    }
+
+    /// Returns a copy of the status, with the program's progress while no engine runs.
+    pub(crate) fn get(&self) -> EngineStatus {
+        let progress = self.progress.lock().clone();
+        let mut status = match progress {
+            Some(progress) => progress.in_place_of(self.engine.get()),
+            None => self.engine.get(),
+        };
+
+        if let Some(of_schema) = self.reports.lock().schema_problem.clone() {
+            status.problem = Some(match status.problem {
+                Some(other) => format!("{other}; {of_schema}"),
+                None => of_schema,
+            });
+        }
+        status
+    }
+
+    /// Returns the status as `status` prints it.
+    pub(crate) fn view(&self) -> PipelineStatus {
+        let reports = self.reports();
+        PipelineStatus {
+            backup: reports.backup,
+            objects: reports.objects,
+            ..PipelineStatus::from(&self.get())
+        }
+    }
+
+    /// Returns the engine's own status, to tell it something, or to read what only it knows.
+    pub(crate) fn engine(&self) -> &StatusHandle {
+        &self.engine
+    }
+
+    /// Returns the status for an engine that is about to run. From now on, its progress is shown.
+    pub(crate) fn hand_to_engine(&self) -> StatusHandle {
+        *self.progress.lock() = None;
+        self.engine.clone()
+    }
+
+    /// Changes the program's progress, and shows it until an engine gets the status. Call it only while none runs.
+    pub(crate) fn update_progress<T>(&self, change: impl FnOnce(&mut ProgramProgress) -> T) -> T {
+        let mut progress = self.progress.lock();
+        change(progress.get_or_insert_with(|| ProgramProgress::after(self.engine.get())))
+    }
+
+    /// Shows in which phase a pipeline is that no engine runs, and why.
+    pub(crate) fn show(&self, phase: PipelinePhase, reason: Option<StatusReason>) {
+        self.update_progress(|progress| {
+            progress.phase = phase;
+            progress.reason = reason;
+        });
+    }
+
+    /// Returns a copy of what the tasks beside the engine have found.
+    pub(crate) fn reports(&self) -> MonitorReports {
+        self.reports.lock().clone()
+    }
+
+    /// Changes what the tasks beside the engine have found.
+    pub(crate) fn report(&self, change: impl FnOnce(&mut MonitorReports)) {
+        change(&mut self.reports.lock());
+    }
+
+    /// Makes this the status of a pipeline that does not run yet. Only the name and the counters stay.
+    pub(crate) fn reset(&self) {
+        self.engine.reset();
+        *self.reports.lock() = MonitorReports::default();
+
+        if let Some(progress) = &mut *self.progress.lock() {
+            *progress = ProgramProgress {
+                changes: progress.changes,
+                left_out: progress.left_out,
+                ..ProgramProgress::default()
+            };
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_programs_progress_is_shown_until_an_engine_gets_the_status() {
+        let status = LiveStatus::new("cluster-state");
+        status.show(PipelinePhase::Passive, Some(StatusReason::Yielding));
+        assert_eq!(status.get().phase, PipelinePhase::Passive);
+        assert_eq!(status.engine().get().phase, PipelinePhase::Starting);
+
+        status.hand_to_engine();
+        assert_eq!(status.get().phase, PipelinePhase::Starting);
+        assert_eq!(status.get().reason, None);
+    }
+
+    #[test]
+    fn a_reset_keeps_only_the_counters() {
+        let status = LiveStatus::new("recordings");
+        status.report(|reports| reports.objects = Some(ObjectStatus::default()));
+        status.update_progress(|progress| {
+            progress.changes = 7;
+            progress.consistent = true;
+        });
+
+        status.reset();
+        let view = status.view();
+        assert_eq!(view.changes, 7);
+        assert!(!view.consistent);
+        assert_eq!(view.objects, None);
+    }
+}
