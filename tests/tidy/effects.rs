@@ -94,6 +94,8 @@ const IMPURE: &[&str] = &[
     "SystemTime",
     "Timestamp::now",
     "rand::",
+    "fastrand::",
+    "getrandom::",
     "thread::",
     "std::fs",
     "std::net",
@@ -104,12 +106,18 @@ const IMPURE: &[&str] = &[
     "failpoint",
 ];
 
+/// Whether `code` has `word`. A path counts only from its beginning, so that `Operand::Path` is not taken for `rand::`.
+fn names(code: &str, word: &str) -> bool {
+    code.match_indices(word)
+        .any(|(at, _)| !word.ends_with("::") || !code[..at].ends_with(char::is_alphabetic))
+}
+
 #[test]
 fn pure_files_use_no_clock_randomness_or_io() {
     let mut findings = Vec::new();
     for (path, source) in programs().iter().filter(|(path, _)| is_pure(path)) {
         for (number, line) in source.product() {
-            for word in IMPURE.iter().filter(|word| line.code.contains(**word)) {
+            for word in IMPURE.iter().filter(|word| names(&line.code, word)) {
                 findings.push(format!(
                     "{path}:{number}: a pure file does without `{}`",
                     word.trim()
