@@ -15,6 +15,7 @@
 #![warn(unreachable_pub)]
 
 mod audit;
+mod endpoint;
 mod line_index;
 mod log_folder;
 mod settings;

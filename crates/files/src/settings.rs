@@ -1,25 +1,19 @@
-//! Reads the settings of one side, opens it, and checks it.
+//! Reads the settings of one side.
 
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use driftless_core::endpoint::{
-    BackendInspector, BackendRegistration, EndpointSettings, PipelineOptions, PipelineSide,
-    SinkEndpoint, SourceEndpoint, SourceTraits, settings_of,
+    BackendRegistration, EndpointSettings, PipelineOptions, PipelineSide, SinkEndpoint,
+    SourceEndpoint, SourceTraits, settings_of,
 };
 use driftless_core::error::Result;
-use driftless_core::model::{
-    CheckFinding, DataLayout, DatasetKind, EventRetention, UncomparedData,
-};
-use driftless_core::source::BoxedFuture;
+use driftless_core::model::{DataLayout, DatasetKind, EventRetention};
 use driftless_core::timing::TimingSettings;
 use driftless_core::yaml::ConfigSection;
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 
-use crate::log_folder::{self, LogFileListing, blocking, end_of_lines};
-use crate::sink::LogSink;
-use crate::source::LogSource;
-use crate::store::LogStore;
+use crate::endpoint;
 
 /// A folder with audit log files.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -63,12 +57,6 @@ pub(crate) fn read(
         timing: keys.context.timing,
     };
     keys.finish().map(|()| Arc::new(options) as _)
-}
-
-impl LogFolderOptions {
-    fn place(&self) -> String {
-        format!("files {}", self.path.display())
-    }
 }
 
 impl EndpointSettings for LogFolderOptions {
@@ -142,94 +130,10 @@ impl EndpointSettings for LogFolderOptions {
     }
 
     fn open_source(&self, pipeline: &PipelineOptions<'_>) -> Result<SourceEndpoint> {
-        let store = LogStore::new(&self.path, PipelineSide::Source, &pipeline.state_dir);
-        let source = LogSource {
-            store: store.clone(),
-            pause: self.timing.periods.tick / 4,
-        };
-        Ok(SourceEndpoint {
-            inspector: Arc::new(LogFolderInspector(self.path.clone())),
-            ..SourceEndpoint::new(self.place(), Arc::new(source), Arc::new(store))
-        })
+        Ok(endpoint::source(self, pipeline))
     }
 
     fn open_sink(&self, pipeline: &PipelineOptions<'_>) -> Result<SinkEndpoint> {
-        let store = LogStore::new(&self.path, PipelineSide::Sink, &pipeline.state_dir);
-        let sink = LogSink {
-            store: store.clone(),
-            subfolder: if self.is_in_data_dir {
-                "driftless/"
-            } else {
-                ""
-            },
-            patience: self.timing.limits.request,
-            was_locked: Arc::default(),
-        };
-        Ok(SinkEndpoint {
-            control: Some(Arc::new(sink.clone())),
-            ..SinkEndpoint::new(self.place(), Arc::new(sink), Arc::new(store))
-        })
-    }
-}
-
-/// Answers questions about the folder of a source.
-struct LogFolderInspector(PathBuf);
-
-impl BackendInspector for LogFolderInspector {
-    /// A log has none: each machine may mount it elsewhere.
-    fn identity(&self) -> BoxedFuture<'_, Option<String>> {
-        let root = self.0.clone();
-        blocking(move || log_folder::list(&root).map(|_| None))
-    }
-
-    fn findings(&self) -> BoxedFuture<'_, Vec<CheckFinding>> {
-        let root = self.0.clone();
-        blocking(move || {
-            let files = log_folder::list(&root)?.files;
-            files
-                .iter()
-                .try_for_each(|file| file.read(&root, |_| Ok(())))?;
-            let mebibytes =
-                files.iter().map(|file| file.size).sum::<u64>() as f64 / f64::from(1 << 20);
-            Ok(vec![match files.len() {
-                0 => CheckFinding::warning(
-                    format!("{} has no log files", root.display()),
-                    "check the path, and its mount",
-                ),
-                count => CheckFinding::note(format!(
-                    "the log has {count} files, with {mebibytes:.1} MiB"
-                )),
-            }])
-        })
-    }
-
-    fn unseen(&self, _: bool) -> BoxedFuture<'_, Vec<UncomparedData>> {
-        let root = self.0.clone();
-        blocking(move || {
-            let LogFileListing { files, skipped } = log_folder::list(&root)?;
-            let mut all = Vec::from_iter(skipped.iter().min().map(|first| {
-                let what = format!(
-                    "{} compressed, renamed or linked files are not copied, such as {first:?}",
-                    skipped.len()
-                );
-                UncomparedData::new(
-                    what,
-                    "make each a plain file with a name such as 2026-04-01.00:00:00.log",
-                )
-            }));
-            for file in files.iter().filter(|file| !file.is_closed) {
-                if file.read(&root, |opened| end_of_lines(opened, file.size))? < file.size {
-                    let what = format!(
-                        "the last line of {:?} has no end yet, and is not copied",
-                        file.name
-                    );
-                    all.push(UncomparedData::new(
-                        what,
-                        "if its server has stopped, append a line break",
-                    ));
-                }
-            }
-            Ok(all)
-        })
+        Ok(endpoint::sink(self, pipeline))
     }
 }
