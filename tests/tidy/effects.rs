@@ -21,11 +21,9 @@ fn is_pure(path: &str) -> bool {
     ];
     const BACKENDS: &[&str] = &[
         "audit.rs",
-        "shape.rs",
         "table_shape.rs",
         "kv_row.rs",
         "body.rs",
-        "time.rs",
         "time_format.rs",
         "convert.rs",
         "log.rs",
@@ -230,19 +228,27 @@ const SPAWNERS: &[(&str, &str)] = &[
         "a connection is driven beside its users",
     ),
     (
-        "crates/postgres/src/writer/",
+        "crates/postgres/src/writer.rs",
         "commits of a lane continue after their caller has returned",
+    ),
+    (
+        "crates/postgres/src/writer/statement_pipeline.rs",
+        "an answer is read while the next statement is sent",
+    ),
+    (
+        "crates/postgres/src/session/pool.rs",
+        "an idle session is closed when it expires",
     ),
     (
         "crates/postgres/src/stream/receiver.rs",
         "feedback must not depend on the sink",
     ),
     (
-        "crates/postgres/src/stream/sequences.rs",
+        "crates/postgres/src/raw/sequences/follow.rs",
         "sequences are read beside the stream, and a batch never waits for it",
     ),
     (
-        "crates/postgres/src/stream/watch.rs",
+        "crates/postgres/src/stream/slot_monitor.rs",
         "the source is watched even while no batch is taken",
     ),
     (

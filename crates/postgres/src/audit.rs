@@ -11,7 +11,7 @@ use jiff::Timestamp;
 use uuid::Uuid;
 
 use crate::body::{self, ColumnValue, ColumnValueIter};
-use crate::shape::{ColumnShape, IndexShape, TableConstraint, TableShape, TableShapeCache};
+use crate::table_shape::{ColumnShape, IndexShape, TableConstraint, TableShape, TableShapeCache};
 use crate::wire::frames::EPOCH_MICROS;
 
 /// The name of the table in which Teleport stores audit events.

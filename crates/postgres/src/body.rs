@@ -15,7 +15,7 @@
 
 use driftless_core::error::{Error, Result};
 
-use crate::shape::TableShape;
+use crate::table_shape::TableShape;
 
 /// The value of one column of a row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -353,7 +353,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::shape::ColumnShape;
+    use crate::table_shape::ColumnShape;
 
     fn shape(names: &[&str], key: &[usize]) -> TableShape {
         let column = |name: &&str| ColumnShape {

@@ -14,7 +14,7 @@ use fallible_iterator::FallibleIterator as _;
 use serde_json::Value as Json;
 
 use crate::body::{self, ColumnValue};
-use crate::shape::{ColumnShape, TableShapeCache};
+use crate::table_shape::{ColumnShape, TableShapeCache};
 
 const JSONB: u32 = 3802;
 const NUMERIC: u32 = 1700;

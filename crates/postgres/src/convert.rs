@@ -11,9 +11,10 @@ use driftless_core::convert::{
 use driftless_core::error::Result;
 use driftless_core::model::{BackendItem, RowChange, UnixMicros};
 
+use crate::body;
 use crate::kv_row::{self, KvColumnIndexes};
-use crate::shape::TableShapeCache;
-use crate::{body, sequence};
+use crate::raw::sequences;
+use crate::table_shape::TableShapeCache;
 
 pub(crate) struct PostgresItemCodec {
     shapes: TableShapeCache,
@@ -136,7 +137,7 @@ impl RowConverter for RawPostgresConverter {
 
     fn same(&self, source: RowChange<'_>, sink: RowChange<'_>) -> Result<bool> {
         if source.table.is_pseudo() {
-            return sequence::is_covered(source.body, sink.body);
+            return sequences::is_covered(source.body, sink.body);
         }
         let ours = self.shapes.get(source.table)?;
         let theirs = self.shapes.get(sink.table)?;

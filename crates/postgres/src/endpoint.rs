@@ -14,16 +14,19 @@ use driftless_core::source::BoxedFuture;
 use driftless_core::store::RowStore;
 
 use crate::admin::switchover::ServerWatch;
-use crate::admin::{check, unseen};
 use crate::catalog::{CatalogPurpose, TableScope};
 use crate::connect::conninfo::{ConnInfo, Host};
-use crate::schema::{self, SchemaSync};
-use crate::shape::TableShape;
-use crate::sink::ledger;
+use crate::destination::DestinationDatabase;
+use crate::raw::schema::{self, SchemaSync};
+use crate::raw::schema_follower::SchemaFollower;
+use crate::raw::{align_schema, schema_objects, uncompared_data};
+use crate::scratch::ScratchDatabases;
+use crate::sql_name::quoted;
 use crate::store::PgStore;
-use crate::writer::destination::DestinationDatabase;
+use crate::table_shape::TableShape;
 use crate::{
     self as postgres, PgSink, PostgresOptions, PostgresSource, SessionSettings, admin, audit,
+    check, ledger,
 };
 
 fn options(settings: &PostgresOptions, pipeline: &PipelineOptions<'_>) -> PostgresOptions {
@@ -83,20 +86,19 @@ pub(crate) fn sink(
         ),
         _ => None,
     };
-    let destination = Arc::new(DestinationDatabase::new(&server.options, schema)?);
-    let sink = Arc::new(PgSink::of(Arc::clone(&destination)));
+    let destination = DestinationDatabase::new(&server.options)?;
+    let follower = Arc::new(SchemaFollower::new(destination, schema));
+    let sink = Arc::new(PgSink::of(Arc::clone(&follower)));
     let [store, followed] = server.stores()?;
     Ok(SinkEndpoint {
         followed: Arc::new(followed),
         inspector: Arc::<PostgresInspector>::clone(&server),
         database: Some(Arc::new(SinkDatabase {
             options: server.options.clone(),
-            destination,
+            follower,
         })),
         control: Some(Arc::<PgSink>::clone(&sink)),
-        scratch: Some(Arc::new(admin::scratch::ScratchDatabases(
-            server.options.clone(),
-        ))),
+        scratch: Some(Arc::new(ScratchDatabases(server.options.clone()))),
         ..SinkEndpoint::new(place, sink, Arc::new(store))
     })
 }
@@ -214,7 +216,7 @@ impl BackendInspector for PostgresInspector {
         Box::pin(async {
             let endpoint = admin::database::or_maintenance(&self.endpoint).await?;
             let mut findings =
-                admin::server_role::findings(&endpoint, &self.options, storage).await?;
+                admin::auth_server_role::findings(&endpoint, &self.options, storage).await?;
             if !self.options.is_audit {
                 findings.extend(admin::change_feed::obstacle(endpoint.for_change_feed()).await);
             }
@@ -242,11 +244,19 @@ impl BackendInspector for PostgresInspector {
             };
             let own = self.endpoint.session(&SessionSettings::READ).await?;
             match (self.side, &self.raw_source) {
-                (PipelineSide::Source, _) => unseen::of_source(&own, &patterns, count).await,
+                (PipelineSide::Source, _) => {
+                    uncompared_data::of_source(&own, &patterns, count).await
+                }
                 (PipelineSide::Sink, None) => Ok(Vec::new()),
                 (PipelineSide::Sink, Some(source)) => {
                     let source = source.session(&SessionSettings::READ).await?;
-                    unseen::of_destination(&source, &own, &TableScope::Raw(patterns), count).await
+                    uncompared_data::of_destination(
+                        &source,
+                        &own,
+                        &TableScope::Raw(patterns),
+                        count,
+                    )
+                    .await
                 }
             }
         })
@@ -255,7 +265,7 @@ impl BackendInspector for PostgresInspector {
     fn facts<'a>(&'a self, tables: &'a [Arc<SourceTable>]) -> BoxedFuture<'a, SideSummary> {
         Box::pin(async {
             let client = self.endpoint.borrow().await?;
-            let (clock, encoding) = admin::facts::clock_and_encoding(&client).await?;
+            let (clock, encoding) = admin::side_summary::clock_and_encoding(&client).await?;
             let clock_ahead = Some(clock);
             // The encoding, and objects such as triggers, matter only in the raw layout: Teleport's items are bytes,
             // and driftless creates all of Teleport's tables. Audit events from another backend have no tables to
@@ -276,7 +286,7 @@ impl BackendInspector for PostgresInspector {
                 .filter(|table| !table.is_pseudo())
                 .map(name)
                 .collect::<Result<Vec<_>>>()?;
-            let objects = admin::facts::objects(&client, &tables).await?;
+            let objects = schema_objects::objects(&client, &tables).await?;
             client.give_back();
             Ok(SideSummary {
                 clock_ahead,
@@ -319,43 +329,41 @@ impl ReplicationSlotAdmin for PostgresInspector {
 
 struct SinkDatabase {
     options: PostgresOptions,
-    destination: Arc<DestinationDatabase>,
+    follower: Arc<SchemaFollower>,
 }
 
 impl DatabaseAdmin for SinkDatabase {
     fn exists(&self) -> BoxedFuture<'_, bool> {
         Box::pin(async {
-            Ok(
-                admin::database::missing(
-                    &self.destination.endpoint,
-                    self.options.database_layout(),
-                )
-                .await?
-                .is_none(),
+            Ok(admin::database::missing(
+                &self.follower.destination.endpoint,
+                self.options.database_layout(),
             )
+            .await?
+            .is_none())
         })
     }
 
     fn create(&self) -> BoxedFuture<'_, ()> {
         Box::pin(admin::database::create_if_missing(
-            &self.destination.endpoint,
+            &self.follower.destination.endpoint,
             self.options.database_layout(),
         ))
     }
 
     fn store_of(&self, tables: &[Arc<SourceTable>]) -> Result<Arc<dyn RowStore>> {
         Ok(Arc::new(PgStore::copy_of(
-            &self.destination.endpoint,
+            &self.follower.destination.endpoint,
             tables,
         )?))
     }
 
     fn sees_source(&self) -> bool {
-        self.destination.source_schema().is_some()
+        self.follower.source_schema().is_some()
     }
 
     fn follows_schema(&self) -> bool {
-        self.destination.schema().is_some()
+        self.follower.schema().is_some()
     }
 
     fn align<'a>(
@@ -363,7 +371,7 @@ impl DatabaseAdmin for SinkDatabase {
         tables: &'a [Arc<SourceTable>],
         how: SchemaAlignment,
     ) -> BoxedFuture<'a, Vec<CheckFinding>> {
-        Box::pin(crate::sink::align::align(&self.destination, tables, how))
+        Box::pin(align_schema::align(&self.follower, tables, how))
     }
 
     fn refresh_views(&self) -> BoxedFuture<'_, Vec<CheckFinding>> {
@@ -373,6 +381,7 @@ impl DatabaseAdmin for SinkDatabase {
             };
             schema::refresh_views(
                 &self
+                    .follower
                     .destination
                     .endpoint
                     .session(&SessionSettings::WRITE)
@@ -439,7 +448,7 @@ impl PostgresInspector {
             outcome(&what, false)
         };
         let what = format!("publication {publication}");
-        let statement = format!("drop publication {}", admin::quoted(&publication));
+        let statement = format!("drop publication {}", quoted(&publication));
         let second = if self.options.manage_publication {
             match admin::publication::drop(&client, &publication).await {
                 // This is only a note, because a publication does not keep WAL.

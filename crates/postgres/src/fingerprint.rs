@@ -36,7 +36,7 @@ use std::collections::BTreeSet;
 
 use sha2::{Digest as _, Sha256};
 
-use crate::shape::{TableShape, UserType, UserTypeKind};
+use crate::table_shape::{TableShape, UserType, UserTypeKind};
 
 /// Returns the fingerprint of a table. `shape` must have just been read from the table's server.
 pub(crate) fn of(shape: &TableShape) -> String {
@@ -260,7 +260,7 @@ fn has_renamed_label(before: &str, now: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::shape::ColumnShape;
+    use crate::table_shape::ColumnShape;
 
     /// Builds a table of text columns, each with its `attnum` and the transaction that altered it.
     fn table(columns: &[(&str, i16, u32)]) -> TableShape {

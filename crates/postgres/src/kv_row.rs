@@ -17,8 +17,8 @@ use driftless_core::model::{BackendItem, UnixMicros};
 use uuid::Uuid;
 
 use crate::body::{self, ColumnValue, ColumnValueIter};
-use crate::name::qualified;
-use crate::shape::{ColumnShape, IndexShape, ReplicaIdentity, TableConstraint, TableShape};
+use crate::sql_name::qualified;
+use crate::table_shape::{ColumnShape, IndexShape, ReplicaIdentity, TableConstraint, TableShape};
 use crate::wire::frames::EPOCH_MICROS;
 
 /// Namespace of the UUIDs that replace revisions in another form, such as etcd's numbers.

@@ -1,15 +1,21 @@
 //! PostgreSQL 13 and later, self-hosted or managed, as a source and as a sink.
 //!
-//! - `settings` reads the configuration; `options` holds the settings of one endpoint; [`connect`] connects with them.
-//! - [`admin`] manages the replication slot and the publication. It finds the head (the end of the server's log), takes
-//!   pins (positions from which the server keeps all changes), and tells the operator what is wrong.
-//! - `name` is a table's name, and [`shape`] its definition. [`body`] encodes rows, in both the Teleport and the
-//!   raw layout. `audit` converts the rows of Teleport's audit log. `columns` shows rows as JSON.
-//! - [`catalog`] reads table definitions from a server. `schema` copies a whole schema to another one, with
-//!   `pg_dump` and `pg_restore`.
-//! - [`store`] reads the rows that exist, [`stream`] follows the changes, and [`wire`] decodes the bytes of the
-//!   replication stream.
-//! - [`sink`] receives a stream, through one `writer` per lane. A lane gets a fixed share of the keys.
+//! No module imports one of an earlier step in this list.
+//!
+//! 1. `settings` reads the configuration, and `endpoint` opens a side with it.
+//! 2. [`sink`] receives a stream, through one `writer` per lane. A lane gets a fixed share of the keys. [`store`] reads
+//!    the rows that exist. `source` opens the [`stream`], which follows the changes. [`check`] tells the operator what is
+//!    wrong. `scratch` makes the databases of drills.
+//! 3. `columns` shows rows as JSON. `convert` converts Teleport's items, and `audit` the rows of its audit log.
+//! 4. [`raw`] holds what only arbitrary schemas need, such as a copy of the schema, new columns and sequences.
+//! 5. [`ledger`] holds driftless' own records in a `destination`.
+//! 6. [`admin`] manages the replication slot and the publication. It finds the head (the end of the server's log), and
+//!    takes pins (positions from which the server keeps all changes). [`catalog`] reads table definitions from a server.
+//! 7. [`connect`] connects with the `options` of one endpoint. [`session`] keeps the sessions between queries, and
+//!    [`errors`] translates their errors.
+//! 8. [`kv_row`] is a row of Teleport's table. [`body`] encodes rows, in both the Teleport and the raw layout, and
+//!    `column_arrays` encodes them as parameters. [`wire`] decodes the bytes of the replication stream.
+//! 9. [`table_shape`] is a table's definition, and `sql_name` its name. `fingerprint` compares definitions.
 //!
 //! Of driftless, this crate uses only `driftless-core`. Start at [`REGISTRATION`].
 #![warn(unreachable_pub)]
@@ -18,32 +24,41 @@ pub mod admin;
 mod audit;
 pub mod body;
 pub mod catalog;
+pub mod check;
+mod column_arrays;
 mod columns;
 pub mod connect;
 mod convert;
+mod destination;
 mod endpoint;
+pub mod errors;
 mod fingerprint;
 pub mod kv_row;
-mod name;
+pub mod ledger;
 mod options;
-mod schema;
-mod sequence;
+pub mod raw;
+mod scratch;
+pub mod session;
 mod settings;
-pub mod shape;
 pub mod sink;
+mod source;
+mod sql_name;
 pub mod store;
 pub mod stream;
+pub mod table_shape;
 pub mod wire;
 mod writer;
 
 use std::sync::Arc;
 
-pub use connect::{PostgresConnector, ReplicationConn, SessionSettings};
+pub use connect::{PostgresConnector, ReplicationConn};
 use driftless_core::endpoint::BackendRegistration;
 use driftless_core::model::BackendName;
 pub use options::{AuthMode, PostgresOptions};
+pub use session::SessionSettings;
 pub use sink::PgSink;
-pub use stream::PostgresSource;
+pub use source::PostgresSource;
+pub use sql_name::TableName;
 
 /// The name of this backend.
 pub const BACKEND: BackendName = BackendName("postgresql");

@@ -11,7 +11,7 @@ use driftless_core::timing::TimingSettings;
 use driftless_core::yaml::SecretString;
 use sha2::{Digest, Sha256};
 
-use crate::connect::SessionPool;
+use crate::session::SessionPool;
 
 /// Longest name that a PostgreSQL server does not truncate, in bytes.
 const NAME_MAX: usize = 63;
@@ -75,7 +75,7 @@ pub struct PostgresOptions {
     /// Whether driftless reads this source into a local journal. If so, the slot may retain up to twice
     /// `max_retained`, as long as the slot's confirmed position keeps advancing.
     pub is_journaled: bool,
-    /// Whether this source's definitions have their [`crate::shape::CreateTableScript`].
+    /// Whether this source's definitions have their [`crate::table_shape::CreateTableScript`].
     pub records_schema: bool,
     /// The periods, and the limits for an answer.
     pub timing: TimingSettings,

@@ -5,18 +5,13 @@
 //! `inspect` neither claims a lane nor creates anything; only `claim` returns a writer. The sink never creates a
 //! database. In a table that the sink did not create, it only adds the source's new columns, and alters nothing else.
 
-pub(crate) mod align;
-pub(crate) mod build;
+pub(crate) mod build_tables;
 pub(crate) mod claim;
-pub(crate) mod create;
 pub mod forget;
-pub(crate) mod indexes;
 pub(crate) mod keepalive;
-pub mod ledger;
-mod names;
 pub mod preflight;
-mod survey;
-pub mod teleport;
+mod table_survey;
+pub mod teleport_tables;
 
 use std::sync::Arc;
 
@@ -29,11 +24,12 @@ use driftless_core::sink::{CommitLimits, Sink, SinkWriter};
 use driftless_core::source::BoxedFuture;
 use driftless_core::store::RowStore;
 
-use self::survey::UpcomingRowOrigin;
-use crate::PostgresOptions;
-use crate::writer::destination::DestinationDatabase;
-use crate::writer::session::refuse_standby;
-use crate::writer::{PgWriter, flights, locks};
+use self::table_survey::UpcomingRowOrigin;
+use crate::destination::session::refuse_standby;
+use crate::destination::{DestinationDatabase, locks};
+use crate::raw::schema_follower::SchemaFollower;
+use crate::writer::{PgWriter, commits_in_flight};
+use crate::{PostgresOptions, ledger};
 
 /// LIMIT: changes in one commit. Each change needs some memory that [`BYTES`] does not count.
 const CHANGES: usize = 32_768;
@@ -48,6 +44,7 @@ const MEMORY_SHARE: usize = 8;
 /// A PostgreSQL database that receives a pipeline.
 pub struct PgSink {
     destination: Arc<DestinationDatabase>,
+    follower: Arc<SchemaFollower>,
     keepalives: keepalive::KeepaliveSession,
 }
 
@@ -57,12 +54,14 @@ impl PgSink {
     /// # Errors
     /// Config if the connection string cannot be read.
     pub fn new(options: &PostgresOptions) -> Result<Self> {
-        Ok(Self::of(Arc::new(DestinationDatabase::new(options, None)?)))
+        let destination = DestinationDatabase::new(options)?;
+        Ok(Self::of(Arc::new(SchemaFollower::new(destination, None))))
     }
 
-    pub(crate) fn of(destination: Arc<DestinationDatabase>) -> Self {
+    pub(crate) fn of(follower: Arc<SchemaFollower>) -> Self {
         Self {
-            destination,
+            destination: Arc::clone(&follower.destination),
+            follower,
             keepalives: keepalive::KeepaliveSession::default(),
         }
     }
@@ -84,7 +83,7 @@ impl Sink for PgSink {
             changes: CHANGES,
             bytes,
             stage: true,
-            in_flight: flights::IN_FLIGHT,
+            in_flight: commits_in_flight::IN_FLIGHT,
         }
     }
 
@@ -108,7 +107,7 @@ impl Sink for PgSink {
         self.watched(
             "the destination to accept the claim of the pipeline",
             async move {
-                let (record, lane) = claim::claim(&self.destination, claim).await?;
+                let (record, lane) = claim::claim(&self.follower, claim).await?;
                 Ok((
                     record,
                     Box::new(PgWriter::start(lane)) as Box<dyn SinkWriter>,
@@ -132,14 +131,14 @@ impl Sink for PgSink {
     fn prepare<'a>(&'a self, tables: &'a [Arc<SourceTable>], load: bool) -> BoxedFuture<'a, ()> {
         self.watched(
             "the destination to create its tables",
-            build::prepare(&self.destination, tables, UpcomingRowOrigin::of(load)),
+            build_tables::prepare(&self.follower, tables, UpcomingRowOrigin::of(load)),
         )
     }
 
     fn refit<'a>(&'a self, tables: &'a [Arc<SourceTable>]) -> BoxedFuture<'a, ()> {
         self.watched(
             "the destination to alter its tables",
-            build::prepare(&self.destination, tables, UpcomingRowOrigin::Resync),
+            build_tables::prepare(&self.follower, tables, UpcomingRowOrigin::Resync),
         )
     }
 
@@ -151,21 +150,21 @@ impl Sink for PgSink {
     ) -> BoxedFuture<'a, Vec<CheckFinding>> {
         self.watched(
             "the destination's tables",
-            preflight::preflight(&self.destination, claim, tables, load),
+            preflight::preflight(&self.follower, claim, tables, load),
         )
     }
 
     fn lost<'a>(&'a self, tables: &'a [Arc<SourceTable>]) -> BoxedFuture<'a, Vec<String>> {
         self.watched(
             "the destination's tables",
-            build::lost(&self.destination, tables),
+            build_tables::lost(&self.follower, tables),
         )
     }
 
     fn settle<'a>(&'a self, tables: &'a [Arc<SourceTable>]) -> BoxedFuture<'a, ()> {
         self.watched(
             "the destination to build keys and indexes",
-            build::settle(&self.destination, tables),
+            build_tables::settle(&self.follower, tables),
         )
     }
 

@@ -11,9 +11,12 @@ use driftless_core::model::CheckFinding;
 use tokio_postgres::Client;
 use tokio_postgres::error::SqlState;
 
-use crate::admin::check_settings::ServerSettings;
-use crate::admin::{quoted, server_role};
-use crate::connect::{PostgresConnector, SessionSettings, TypedQueries as _, translate};
+use crate::admin::auth_server_role;
+use crate::admin::server_settings::ServerSettings;
+use crate::connect::PostgresConnector;
+use crate::errors::translate;
+use crate::session::{SessionSettings, TypedQueries as _};
+use crate::sql_name::quoted;
 
 /// LIMIT: a new slot waits for all open transactions, but only after the server has checked all that is asked here. So
 /// the wait can be cut short, and a hanging transaction does not hold up a promotion.
@@ -58,7 +61,7 @@ async fn try_slot(endpoint: &PostgresConnector) -> Result<Option<CheckFinding>> 
         }
     };
 
-    let may_replicate = server_role::may_replicate(&client, &facts.role).await? == Some(true);
+    let may_replicate = auth_server_role::may_replicate(&client, &facts.role).await? == Some(true);
     client.give_back();
     let finding = error
         .code()

@@ -9,15 +9,15 @@ use driftless_core::model::{CheckFinding, DataLayout};
 use tokio_postgres::Client;
 use tokio_postgres::error::SqlState;
 
-use crate::admin::quoted;
-use crate::connect::{
-    PooledSession, PostgresConnector, SessionSettings, TypedQueries as _, translate,
-};
+use crate::connect::PostgresConnector;
+use crate::errors::translate;
+use crate::session::{PooledSession, SessionSettings, TypedQueries as _};
+use crate::sql_name::quoted;
 
 /// A database that every server has. driftless connects to it to create another one, as Teleport does.
 const MAINTENANCE_DATABASE: &str = "postgres";
 
-pub(super) fn statement(endpoint: &PostgresConnector, layout: DataLayout) -> String {
+pub(crate) fn statement(endpoint: &PostgresConnector, layout: DataLayout) -> String {
     let name = quoted(&endpoint.info().dbname);
     match layout {
         DataLayout::Cluster => {

@@ -8,8 +8,10 @@ use driftless_core::error::{Error, Result};
 use driftless_core::model::{Checkpoint, PartitionId};
 use tokio_postgres::Client;
 
-use crate::admin::history::{self, WalTimelineFork};
-use crate::connect::{ReplicationConn, TextRow, TypedQueries as _, translate};
+use crate::admin::timeline_history::{self, WalTimelineFork};
+use crate::connect::{ReplicationConn, TextRow};
+use crate::errors::translate;
+use crate::session::TypedQueries as _;
 use crate::wire::lsn::Lsn;
 
 /// What identifies a server and the connected database.
@@ -109,7 +111,7 @@ pub async fn ancestors(conn: &mut ReplicationConn, timeline: u32) -> Result<Vec<
         .simple_query(&format!("TIMELINE_HISTORY {timeline}"))
         .await
         .map_err(|error| error.during("read the timeline history of a PostgreSQL server"))?;
-    history::parse(column(&rows, 1).unwrap_or_default())
+    timeline_history::parse(column(&rows, 1).unwrap_or_default())
 }
 
 const END: &str = "ask a PostgreSQL server for the end of its WAL";

@@ -12,8 +12,9 @@ use driftless_core::error::{Error, Result};
 use tokio_postgres::error::SqlState;
 use tokio_postgres::{Client, Row};
 
-use crate::admin::{TableName, quoted};
-use crate::connect::{QueryParameters, TypedQueries as _, translate};
+use crate::errors::translate;
+use crate::session::{QueryParameters, TypedQueries as _};
+use crate::sql_name::{TableName, quoted};
 
 /// The state of a publication, as the catalog shows it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -305,7 +306,8 @@ pub(crate) async fn withdraw_keyless(client: &Client, name: &str, manage: bool) 
             "some tables have lost their key: driftless removed them from the publication, so that the source accepts \
              their updates; give them a primary key, and driftless copies them again"
         ),
-        // Ignore the error: `watch` looks for such tables again, and logs the statement that an operator must run.
+        // Ignore the error: `slot_monitor` looks for such tables again, and logs the statement that an operator must
+        // run.
         Err(error) if error.code().is_some_and(|code| ignored.contains(code)) => {}
         Err(error) => {
             return Err(translate(

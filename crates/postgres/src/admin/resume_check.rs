@@ -12,8 +12,8 @@ use driftless_core::error::{Error, Result};
 use driftless_core::model::{Checkpoint, Position};
 
 use crate::admin::head::ServerIdentity;
-use crate::admin::history::WalTimelineFork;
 use crate::admin::slot::SlotState;
+use crate::admin::timeline_history::WalTimelineFork;
 use crate::wire::lsn::Lsn;
 
 /// The state of a server at the time when a stream is opened.

@@ -10,8 +10,9 @@ use driftless_core::model::{Checkpoint, DataLayout};
 use tokio_postgres::Client;
 use tokio_postgres::error::SqlState;
 
-use super::{head, slot};
-use crate::connect::{TypedQueries as _, translate};
+use crate::admin::{head, slot};
+use crate::errors::translate;
+use crate::session::TypedQueries as _;
 use crate::wire::Lsn;
 use crate::{PostgresConnector, PostgresOptions};
 

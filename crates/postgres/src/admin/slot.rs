@@ -12,9 +12,10 @@ use driftless_core::telemetry::waits::WaitGuard;
 use tokio_postgres::{Client, Row};
 
 use crate::admin::head::{FLUSHED, column};
-use crate::admin::quoted;
-use crate::connect::{QueryError, ReplicationConn, TypedQueries as _, translate};
-use crate::name::literal;
+use crate::connect::{QueryError, ReplicationConn};
+use crate::errors::translate;
+use crate::session::TypedQueries as _;
+use crate::sql_name::{literal, quoted};
 use crate::wire::lsn::Lsn;
 
 /// The only output plugin that driftless reads.

@@ -15,13 +15,16 @@ use driftless_core::model::Checkpoint;
 use driftless_core::telemetry::waits::WaitGuard;
 use tokio_postgres::Client;
 
-use crate::admin::check_settings::{ServerSettings, last_slot, require_decoding};
 use crate::admin::head::{self, ServerIdentity};
+use crate::admin::publication;
+use crate::admin::server_settings::{ServerSettings, last_slot, require_decoding};
 use crate::admin::slot::{self, SlotState};
-use crate::admin::{TableName, publication};
-use crate::connect::feed::FeedConnections;
-use crate::connect::{PostgresConnector, TypedQueries as _, translate};
+use crate::connect::PostgresConnector;
+use crate::connect::feed_connections::FeedConnections;
+use crate::errors::translate;
 use crate::options::PostgresOptions;
+use crate::session::TypedQueries as _;
+use crate::sql_name::TableName;
 use crate::wire::lsn::Lsn;
 
 /// LIMIT: time between two log lines about the same wait.

@@ -13,7 +13,9 @@ use tokio::time::Instant;
 use tokio_postgres::Client;
 
 use crate::admin::{head, slot};
-use crate::connect::{TypedQueries as _, start_time, translate};
+use crate::connect::start_time;
+use crate::errors::translate;
+use crate::session::TypedQueries as _;
 use crate::wire::Lsn;
 use crate::{PostgresConnector, PostgresOptions, SessionSettings};
 

@@ -7,8 +7,8 @@
 //! A deferrable key is not usable because one statement may swap the keys of two rows. If the sink applied these two
 //! changes one after the other, one row would overwrite the other.
 
-use super::super::name::quoted;
-use super::super::shape::{ColumnShape, ReplicaIdentity, TableShape};
+use crate::sql_name::quoted;
+use crate::table_shape::{ColumnShape, ReplicaIdentity, TableShape};
 
 /// The properties of an index that decide whether it is a usable key.
 #[derive(Clone, Debug, Default)]
@@ -144,7 +144,7 @@ fn require_logged_key(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::shape::GeneratedColumn;
+    use crate::table_shape::GeneratedColumn;
 
     fn index(name: &str) -> KeyIndexCandidate {
         KeyIndexCandidate {

@@ -9,7 +9,8 @@
 
 mod key;
 mod pattern;
-mod read;
+pub(crate) mod query;
+pub(crate) mod read;
 mod types;
 
 use std::time::{Duration, Instant};
@@ -20,12 +21,12 @@ pub use pattern::{TablePattern, covers};
 pub(crate) use read::version;
 use tokio_postgres::Client;
 
-use crate::connect::TypedQueries as _;
-use crate::connect::errors::LOCKED;
-use crate::name::TableName;
+use self::query::TableSelection;
+use crate::errors::LOCKED;
+use crate::kv_row;
 use crate::options::PostgresOptions;
-use crate::shape::TableShape;
-use crate::{kv_row, sequence};
+use crate::session::TypedQueries as _;
+use crate::table_shape::TableShape;
 
 /// Expands to SQL that names the equality of the B-tree operator class `oc` for which `$condition` holds, or is null if
 /// a plain `=` finds it. An extension's operator may be outside the search path.
@@ -150,7 +151,7 @@ pub async fn find(
             TableScope::Raw(patterns) => patterns,
         };
         let (oids, mut refused) = read::matching(client, patterns).await?;
-        let mut found = read::tables(client, read::TableSelection::Oids(&oids), need).await?;
+        let mut found = read::tables(client, TableSelection::Oids(&oids), need).await?;
         refused.append(&mut found.refused);
         found.refused = refused;
         let binary = binary_is_portable(&found.tables) && read::version(client).await? >= 140_000;
@@ -172,12 +173,8 @@ pub(crate) async fn counterparts(
 ) -> Result<Vec<TableShape>> {
     in_transaction(client, || async move {
         let oids = read::named(client, sources).await?;
-        let mut found = read::tables(
-            client,
-            read::TableSelection::Oids(&oids),
-            CatalogPurpose::Columns,
-        )
-        .await?;
+        let mut found =
+            read::tables(client, TableSelection::Oids(&oids), CatalogPurpose::Columns).await?;
         for shape in &mut found.tables {
             let source = sources
                 .iter()
@@ -209,7 +206,7 @@ pub(crate) async fn teleport_counterpart(client: &Client) -> Result<Option<Table
 /// Reads the definition of Teleport's table, if there is one. The definition always says that rows are in
 /// binary form. If a server streams rows as text, [`kv_row::KvColumnIndexes::to_binary`] converts them.
 async fn teleport(client: &Client, need: CatalogPurpose) -> Result<FoundTables> {
-    let mut found = read::tables(client, read::TableSelection::Teleport, need).await?;
+    let mut found = read::tables(client, TableSelection::Teleport, need).await?;
     for shape in &mut found.tables {
         kv_row::KvColumnIndexes::of(shape)?;
         shape.flat_key = true;
@@ -253,7 +250,7 @@ pub(crate) async fn by_oid(
     binary: bool,
 ) -> Result<FoundTables> {
     in_transaction(client, || async move {
-        let mut found = read::tables(client, read::TableSelection::Oids(oids), need).await?;
+        let mut found = read::tables(client, TableSelection::Oids(oids), need).await?;
         found
             .tables
             .iter_mut()
@@ -276,81 +273,6 @@ pub(crate) fn set_form(shape: &mut TableShape, binary: bool) {
         .columns
         .iter_mut()
         .for_each(|column| column.binary = binary && column.sendable);
-}
-
-/// The state of a sequence at a server.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SequenceValue {
-    /// Schema, not quoted.
-    pub schema: String,
-    /// Name, not quoted.
-    pub name: String,
-    /// Difference between two values (`INCREMENT`).
-    pub increment: i64,
-    /// Least value (`MINVALUE`).
-    pub min: i64,
-    /// Greatest value (`MAXVALUE`).
-    pub max: i64,
-    /// The value before the one that the sequence returns next; `None` if that is the first of its range.
-    pub last: Option<i64>,
-    /// The value that it returns next, if it has returned none since it was created or restarted.
-    pub first: Option<i64>,
-}
-
-/// The sequences that were found: those that this role may read, and the others.
-#[derive(Clone, Debug, Default)]
-pub struct FoundSequences {
-    /// The state of each sequence that could be read.
-    pub values: Vec<SequenceValue>,
-    /// Names of the sequences that this role may not read, quoted.
-    pub refused: Vec<String>,
-}
-
-/// Reads the state of each sequence that one of `tables` (object ids) uses, and of each standalone sequence that
-/// matches `patterns`. If the role may not read a sequence, its name goes into [`FoundSequences::refused`].
-pub async fn sequences(
-    client: &Client,
-    tables: &[u32],
-    patterns: &[TablePattern],
-) -> Result<FoundSequences> {
-    let mut found = FoundSequences::default();
-    let mut readable = Vec::new();
-    let mut all = read::sequences(client, tables).await?;
-    all.extend(read::free_sequences(client, patterns).await?);
-    for (sequence, may_read) in all {
-        let name = TableName::new(&*sequence.schema, &*sequence.name);
-        if may_read {
-            readable.push((name, sequence));
-        } else {
-            found.refused.push(name.to_string());
-        }
-    }
-    let names: Vec<_> = readable.iter().map(|(name, _)| name.clone()).collect();
-    let states = sequence::read_states(client, &names).await?;
-    for (name, sequence) in readable {
-        // A sequence that was just dropped is missing here.
-        let Some(now) = states.iter().find(|now| now.name == name) else {
-            continue;
-        };
-        found.values.push(SequenceValue {
-            schema: name.schema,
-            name: name.name,
-            increment: sequence.increment,
-            min: sequence.min,
-            max: sequence.max,
-            last: now.last,
-            first: now.first,
-        });
-    }
-    Ok(found)
-}
-
-/// Whether a scope includes sequences that belong to no column.
-pub(crate) async fn has_free_sequences(client: &Client, scope: &TableScope) -> Result<bool> {
-    let TableScope::Raw(patterns) = scope else {
-        return Ok(false);
-    };
-    Ok(!read::free_sequences(client, patterns).await?.is_empty())
 }
 
 /// Reading definitions locks one table after another. A migration may lock them in another order, and the server would

@@ -10,7 +10,7 @@ use std::str::FromStr;
 
 use driftless_core::error::{Error, Result};
 
-use super::super::name::TableName;
+use crate::sql_name::TableName;
 
 /// A pattern of table names.
 #[derive(Clone, Debug, PartialEq, Eq)]

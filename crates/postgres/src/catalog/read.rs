@@ -3,19 +3,19 @@
 use std::collections::BTreeMap;
 
 use driftless_core::error::{Error, Result};
-use tokio_postgres::types::FromSql;
 use tokio_postgres::{Client, Row};
 
-use super::super::name;
-use super::super::shape::{
+use super::key::{self, KeyIndexCandidate};
+use super::pattern::{TablePattern, covers};
+use super::query::{TableSelection, get, letter, one, query};
+use super::types::TypeCatalog;
+use super::{CatalogPurpose, FoundTables, UnsupportedTable};
+use crate::session::TypedQueries as _;
+use crate::sql_name;
+use crate::table_shape::{
     ColumnSequence, ColumnShape, GeneratedColumn, IndexShape, ReplicaIdentity, TableConstraint,
     TableShape,
 };
-use super::key::{self, KeyIndexCandidate};
-use super::pattern::{TablePattern, covers};
-use super::types::TypeCatalog;
-use super::{CatalogPurpose, FoundTables, UnsupportedTable};
-use crate::connect::{QueryParameters, TypedQueries as _, translate};
 
 /// `ATTACH PARTITION` updates the catalog's rows of a table's columns. So a table was created as a partition if one of
 /// these is as old as that of a system column.
@@ -78,7 +78,8 @@ const CONSTRAINTS: &str = "
 select conrelid, conname::text, contype::text, pg_get_constraintdef(oid)
 from pg_constraint where conrelid = any($1) and contype in ('p', 'u', 'c', 'x') order by conrelid, contype <> 'p', conname";
 
-const SEQUENCES: &str = "
+/// Finds the sequences that the tables `$1` use, and whether this role may read each.
+pub(crate) const SEQUENCES: &str = "
 select a.attrelid, a.attname::text, n.nspname::text, c.relname::text, q.seqstart, q.seqincrement, q.seqmin, q.seqmax,
   coalesce(bool_and(has_schema_privilege(n.oid, 'usage') and has_sequence_privilege(c.oid, 'select')), false)
 from (
@@ -95,17 +96,6 @@ where d.tab = any($1)
 group by a.attrelid, a.attnum, a.attname, n.nspname, c.relname, q.seqstart, q.seqincrement, q.seqmin, q.seqmax
 order by a.attrelid, a.attnum";
 
-/// Finds standalone sequences, which no column owns or uses. Returns the same columns as [`SEQUENCES`].
-const FREE: &str = "
-select 0::oid, ''::text, n.nspname::text, c.relname::text, q.seqstart, q.seqincrement, q.seqmin, q.seqmax,
-  has_schema_privilege(n.oid, 'usage') and has_sequence_privilege(c.oid, 'select')
-from pg_sequence q join pg_class c on c.oid = q.seqrelid join pg_namespace n on n.oid = c.relnamespace
-where c.relpersistence <> 't' and n.nspname !~ '^pg_' and n.nspname not in ('information_schema', 'driftless')
-  and not exists (select from pg_depend where classid = 'pg_class'::regclass and objid = c.oid and deptype in ('a', 'i', 'e'))
-  and not exists (select from pg_depend where refclassid = 'pg_class'::regclass and refobjid = c.oid
-    and classid = 'pg_attrdef'::regclass)
-order by 3, 4";
-
 const NAMES: &str = "
 select c.oid, n.nspname::text, c.relname::text, c.relkind::text, c.relispartition,
   array(select inhparent from pg_inherits where inhrelid = c.oid and n.nspname !~ '^_timescaledb_')
@@ -114,63 +104,10 @@ where c.relkind in ('r', 'p', 'v', 'm', 'f') and c.relpersistence <> 't'
   and n.nspname !~ '^pg_' and n.nspname not in ('information_schema', 'driftless')
 order by 2, 3";
 
-pub(super) fn get<'a, T: FromSql<'a>>(row: &'a Row, index: usize) -> Result<T> {
-    row.try_get(index).map_err(|_| {
-        Error::corrupt(format!(
-            "cannot read the catalog: column {index} has a wrong type"
-        ))
-    })
-}
-
-/// Returns the value of a column that holds one letter.
-pub(super) fn letter(row: &Row, index: usize) -> Result<char> {
-    Ok(get::<&str>(row, index)?.chars().next().unwrap_or_default())
-}
-
-pub(super) async fn query(
-    client: &Client,
-    sql: &str,
-    parameters: QueryParameters<'_>,
-) -> Result<Vec<Row>> {
-    client
-        .rows(sql, parameters)
-        .await
-        .map_err(|error| translate(&error, "read the catalog"))
-}
-
-async fn one(client: &Client, sql: &str) -> Result<Row> {
-    client
-        .row(sql, &[])
-        .await
-        .map_err(|error| translate(&error, "read the catalog"))
-}
-
 /// Returns `server_version_num`.
 pub(crate) async fn version(client: &Client) -> Result<u32> {
     let row = one(client, "select current_setting('server_version_num')::int4").await?;
     Ok(get::<i32>(&row, 0)?.unsigned_abs())
-}
-
-/// The tables that a query of the catalog is about. The query calls their object ids `$1`.
-#[derive(Clone, Copy)]
-pub(super) enum TableSelection<'a> {
-    Oids(&'a [u32]),
-    /// The table `kv` in the search path, if there is one. The server keeps its id, which saves a round trip.
-    Teleport,
-}
-
-impl TableSelection<'_> {
-    /// Runs `sql`, in which `$2` stands for `more`.
-    pub(super) async fn query(self, client: &Client, sql: &str, more: &[u32]) -> Result<Vec<Row>> {
-        let (sql, oids) = match self {
-            Self::Oids(oids) => (sql.to_owned(), oids),
-            Self::Teleport => (
-                sql.replace("$1", "current_setting('driftless.kv')::oid[]"),
-                &[][..],
-            ),
-        };
-        query(client, &sql, &[&oids, &more]).await
-    }
 }
 
 /// Returns the error for a database without Teleport's table.
@@ -227,7 +164,7 @@ pub(super) async fn matching(
         match why {
             "" => oids.push(get(row, 0)?),
             why if exact => refused.push(UnsupportedTable {
-                table: name::text(schema, name),
+                table: sql_name::text(schema, name),
                 why: why.into(),
                 exists: true,
             }),
@@ -268,7 +205,7 @@ pub(super) async fn matching(
         let is_table: bool = matches!(letter(row, 3)?, 'r' | 'p');
         let partition: bool = get(row, 4)?;
         let covered = oids.contains(&oid);
-        let table = name::text(schema, name);
+        let table = sql_name::text(schema, name);
         if covered && is_table && !partition {
             tables.push(oid);
         }
@@ -403,34 +340,6 @@ pub(super) async fn tables(
         }
     }
     Ok(found)
-}
-
-/// Reads the sequences that the tables `oids` use, and whether this role may read each.
-pub(super) async fn sequences(
-    client: &Client,
-    oids: &[u32],
-) -> Result<Vec<(ColumnSequence, bool)>> {
-    let rows = query(client, SEQUENCES, &[&oids]).await?;
-    rows.iter()
-        .map(|row| Ok((sequence(row)?, get(row, 8)?)))
-        .collect()
-}
-
-/// Reads the sequences that the patterns cover and that belong to no column, and whether this role may read each.
-pub(super) async fn free_sequences(
-    client: &Client,
-    patterns: &[TablePattern],
-) -> Result<Vec<(ColumnSequence, bool)>> {
-    if patterns.is_empty() {
-        return Ok(Vec::new());
-    }
-    let rows = query(client, FREE, &[]).await?;
-    let mut all: Vec<_> = rows
-        .iter()
-        .map(|row| Ok((sequence(row)?, get(row, 8)?)))
-        .collect::<Result<_>>()?;
-    all.retain(|(one, _)| covers(patterns, &one.schema, &one.name));
-    Ok(all)
 }
 
 /// The parts of a table's definition that are collected before its key is chosen.
@@ -573,7 +482,8 @@ impl PartialTableShape {
     }
 }
 
-fn sequence(row: &Row) -> Result<ColumnSequence> {
+/// Converts a row of [`SEQUENCES`].
+pub(crate) fn sequence(row: &Row) -> Result<ColumnSequence> {
     Ok(ColumnSequence {
         column: get(row, 1)?,
         schema: get(row, 2)?,

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use driftless_core::error::Result;
 use tokio_postgres::Client;
 
-use super::super::shape::{UserType, UserTypeKind};
-use super::read::{TableSelection, get, letter};
+use super::query::{TableSelection, get, letter};
+use crate::table_shape::{UserType, UserTypeKind};
 
 /// Object ids below this value are the same on every server; higher ones may differ.
 const FIRST_UNSTABLE_OID: u32 = 10_000;

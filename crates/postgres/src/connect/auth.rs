@@ -15,8 +15,8 @@ use postgres_protocol::message::backend::{AuthenticationSaslBody, Message};
 use postgres_protocol::message::frontend;
 
 use crate::connect::conninfo::{ChannelBinding, ConnInfo};
-use crate::connect::errors::{NO_PASSWORD, SafeErrorFields};
 use crate::connect::replication::{QueryError, ReplicationConn, protocol_violation};
+use crate::errors::{NO_PASSWORD, SafeErrorFields};
 
 /// The credentials of a login.
 pub(crate) struct LoginCredentials<'a> {

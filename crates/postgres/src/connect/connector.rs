@@ -26,14 +26,14 @@ use crate::connect::dial::{self, ConnectFailure, TlsAttempt};
 use crate::connect::login::{
     DriverLogin, LoginHandshake, ServerWriteMode, WireLogin, announced_pid,
 };
-use crate::connect::pool::{PooledSession, PreparedSession, SessionPool};
 use crate::connect::pooler::{self, PoolerKind};
-use crate::connect::query::TypedQueries as _;
 use crate::connect::replication::{QueryError, ReplicationConn};
-use crate::connect::session::{SessionSettings, assign, assign_in_process};
 use crate::connect::tls::TlsSetup;
-use crate::connect::{dsn_parser, errors, passfile, service, token, translate};
+use crate::connect::{cloud_token, dsn_parser, passfile, service_file};
+use crate::errors::{self, translate};
 use crate::options::{AuthMode, PostgresOptions};
+use crate::session::settings::{assign, assign_in_process};
+use crate::session::{PooledSession, SessionPool, SessionSettings, TypedQueries as _};
 
 /// A PostgreSQL database to connect to: the parsed connection string, and how to log in. Cheap to clone.
 #[derive(Clone)]
@@ -54,6 +54,16 @@ struct ConnectorInner {
     feed: Option<PostgresConnector>,
     /// For [`AuthMode::AwsRds`].
     aws: Arc<OnceCell<driftless_aws::AwsSession>>,
+}
+
+/// A new session that has its settings.
+struct PreparedSession {
+    client: Client,
+    /// The id of its server process.
+    pid: i32,
+    /// When its server was started.
+    started: SystemTime,
+    pooler: PoolerKind,
 }
 
 const PREPARE: &str = "prepare a session with PostgreSQL";
@@ -329,8 +339,16 @@ impl PostgresConnector {
     }
 
     async fn log_in_for_pool(&self, settings: SessionSettings) -> Result<PooledSession> {
-        let prepared = self.log_in(&settings).await?;
-        Ok(self.0.pool.adopt(&self.0.login, settings, prepared))
+        let PreparedSession {
+            client,
+            pid,
+            started,
+            ..
+        } = self.log_in(&settings).await?;
+        Ok(self
+            .0
+            .pool
+            .adopt(&self.0.login, settings, client, pid, started))
     }
 
     /// Closes the idle sessions. Call it if a session was lost: the others may only seem to be open.
@@ -570,7 +588,7 @@ impl PostgresConnector {
             if self.0.auth == AuthMode::AwsRds {
                 return Box::pin(self.rds_token(target, &info.user)).await.map(Some);
             }
-            return token::fetch(self.0.auth, &|name| std::env::var(name).ok())
+            return cloud_token::fetch(self.0.auth, &|name| std::env::var(name).ok())
                 .await
                 .map(Some);
         }
@@ -593,7 +611,7 @@ impl PostgresConnector {
 /// Parses a connection string. The process environment supplies what the string leaves out.
 fn parse(conn_string: &str) -> Result<ConnInfo> {
     let env = |name: &str| std::env::var(name).ok();
-    ConnInfo::parse(conn_string, &env, &|name| service::section(name, &env))
+    ConnInfo::parse(conn_string, &env, &|name| service_file::section(name, &env))
 }
 
 /// Whether a server in this `role` matches `wanted_kind`, a value of `target_session_attrs`.

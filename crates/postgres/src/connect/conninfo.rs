@@ -16,8 +16,8 @@ use driftless_core::error::{Error, Result};
 use driftless_core::yaml::SecretString;
 pub(crate) use tokio_postgres::config::{ChannelBinding, Host};
 
+use crate::connect::dsn_keys::{self, DsnKeyRule};
 use crate::connect::dsn_parser::{self, DsnPairs};
-use crate::connect::keys::{self, DsnKeyRule};
 
 /// One server to try.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -181,7 +181,7 @@ impl ConnInfo {
                 parameters.put_if_absent(key, value)?;
             }
         }
-        for (key, variable) in keys::ENVIRONMENT {
+        for (key, variable) in dsn_keys::ENVIRONMENT {
             if let Some(value) = env(variable).filter(|v| !v.is_empty()) {
                 parameters.put_if_absent((*key).to_owned(), value)?;
             }
@@ -199,7 +199,7 @@ struct ConnectionParameters(BTreeMap<String, String>);
 
 impl ConnectionParameters {
     fn put(&mut self, key: String, value: String) -> Result<()> {
-        match keys::rule(&key) {
+        match dsn_keys::rule(&key) {
             DsnKeyRule::Used | DsnKeyRule::Setting => drop(self.0.insert(key, value)),
             DsnKeyRule::Ignored => {}
             DsnKeyRule::OnlyValues(allowed)
@@ -235,7 +235,7 @@ impl ConnectionParameters {
         let settings = self
             .0
             .iter()
-            .filter(|(key, _)| matches!(keys::rule(key), DsnKeyRule::Setting));
+            .filter(|(key, _)| matches!(dsn_keys::rule(key), DsnKeyRule::Setting));
         let settings = settings.map(|(key, value)| {
             format!(
                 "-c {key}={}",

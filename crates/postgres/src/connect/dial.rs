@@ -15,7 +15,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UnixStream};
 
 use crate::connect::conninfo::{Host, HostTarget, SslMode, TcpOptions};
-use crate::connect::stream::ServerStream;
+use crate::connect::server_stream::ServerStream;
 use crate::connect::tls::TlsSetup;
 
 /// Whether a connection attempt uses TLS.

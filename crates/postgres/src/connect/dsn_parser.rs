@@ -10,7 +10,7 @@ use driftless_core::error::{Error, Result};
 use driftless_core::yaml::variable_expansion::ExpandedText;
 use percent_encoding::utf8_percent_encode;
 
-use crate::connect::keys::{DsnKeyRule, rule};
+use crate::connect::dsn_keys::{DsnKeyRule, rule};
 
 /// LIMIT: bytes in a connection string, far more than any real one has. A longer string probably comes from a
 /// `${file:…}` reference to the wrong file.

@@ -16,10 +16,11 @@ use tokio_postgres::{Client, SimpleQueryMessage};
 use crate::connect::auth::{self, LoginCredentials};
 use crate::connect::conninfo::HostTarget;
 use crate::connect::dial::ConnectFailure;
-use crate::connect::errors;
 use crate::connect::replication::ReplicationConn;
-use crate::connect::session::{ParameterAssignments, SessionSettings};
-use crate::connect::stream::ServerStream;
+use crate::connect::server_stream::ServerStream;
+use crate::errors;
+use crate::session::SessionSettings;
+use crate::session::settings::ParameterAssignments;
 
 /// Whether a server accepts writes, for matching `target_session_attrs`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

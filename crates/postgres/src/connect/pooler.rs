@@ -9,7 +9,8 @@ use std::time::SystemTime;
 use driftless_core::error::{Error, Result};
 use tokio_postgres::Client;
 
-use crate::connect::{TypedQueries as _, translate};
+use crate::errors::translate;
+use crate::session::TypedQueries as _;
 
 /// LIMIT: how often two sessions must each find their own server process again. An idle pool that shares its processes
 /// shows that in the first round. A busy one may pass a round by chance.

@@ -17,8 +17,9 @@ use postgres_protocol::message::backend::{DataRowBody, Header, Message};
 use postgres_protocol::message::frontend;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use crate::connect::errors::{SafeErrorFields, lost};
-use crate::connect::stream::ServerStream;
+use crate::connect::server_stream::ServerStream;
+use crate::errors::{SafeErrorFields, lost};
+use crate::session::settings::version_num;
 
 /// LIMIT: bytes in one message. No answer to a command or a start-up comes near this length. A peer that announces more
 /// is not a PostgreSQL server.
@@ -173,37 +174,4 @@ fn text_row(body: &DataRowBody) -> Result<TextRow> {
 
 pub(super) fn protocol_violation() -> Error {
     Error::transient("cannot read from PostgreSQL: the server's answer violates the protocol")
-}
-
-/// Converts `server_version` to a number, as in `server_version_num`. Versions before 10, which are not supported, give
-/// a small number.
-pub(super) fn version_num(text: &str) -> u32 {
-    let number = |text: &str| {
-        let digits = text.bytes().take_while(u8::is_ascii_digit).count();
-        text.get(..digits)
-            .and_then(|d| d.parse::<u32>().ok())
-            .filter(|n| *n < 10_000)
-            .unwrap_or(0)
-    };
-    let (major, minor) = text.split_once('.').unwrap_or((text, ""));
-    number(major) * 10_000 + number(minor)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn version_text_becomes_the_servers_version_number() {
-        for (text, num) in [
-            ("15.20 (Debian 15.20-0+deb12u1)", 150_020),
-            ("17beta1", 170_000),
-            ("18.6", 180_006),
-            ("13.4.0", 130_004),
-            ("", 0),
-            ("99999999999", 0),
-        ] {
-            assert_eq!(version_num(text), num, "{text}");
-        }
-    }
 }

@@ -17,9 +17,9 @@ use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKey
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
-use crate::connect::binding;
+use crate::connect::channel_binding;
 use crate::connect::conninfo::{SslMode, TlsOptions, TrustedRoots};
-use crate::connect::stream::TlsConnection;
+use crate::connect::server_stream::TlsConnection;
 
 /// The application protocol that PostgreSQL registered. `sslnegotiation=direct` requires it.
 const ALPN: &[u8] = b"postgresql";
@@ -87,7 +87,7 @@ impl TlsSetup {
             .peer_certificates()
             .and_then(|chain| chain.first());
         let end_point =
-            certificate.and_then(|certificate| binding::tls_server_end_point(certificate));
+            certificate.and_then(|certificate| channel_binding::tls_server_end_point(certificate));
         Ok(TlsConnection { stream, end_point })
     }
 

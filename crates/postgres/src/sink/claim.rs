@@ -19,19 +19,20 @@ use driftless_core::model::{DataLayout, LaneClaim, LaneRecord, PipelineRecord};
 use tokio_postgres::Client;
 use tokio_postgres::error::SqlState;
 
-use super::{keepalive, ledger};
-use crate::admin::check_sink;
-use crate::connect::{QueryParameters, TypedQueries as _, translate};
-use crate::writer::destination::DestinationDatabase;
+use super::keepalive;
+use crate::check::sink_checks;
+use crate::destination::DestinationDatabase;
+use crate::destination::session::{WriterSession, refuse_standby};
+use crate::errors::translate;
+use crate::ledger;
+use crate::ledger::LOCK_TABLES;
+use crate::raw::schema_follower::SchemaFollower;
+use crate::session::{QueryParameters, TypedQueries as _};
 use crate::writer::fence::{HOLD, end_sessions};
 use crate::writer::lane::PgLane;
-use crate::writer::session::{WriterSession, refuse_standby};
 
 /// Takes the lock that serializes the claims of pipeline `$1`.
 pub(super) const LOCK: &str = "select pg_advisory_xact_lock(hashtext('driftless'), hashtext($1))";
-/// Takes the lock for creating or dropping Teleport's tables and driftless' own.
-pub(super) const LOCK_TABLES: &str =
-    "select pg_advisory_xact_lock(hashtext('driftless'), hashtext(''))";
 /// LIMIT: timeouts of the transaction in which a claim holds its locks. They are short, so that a suspended process
 /// does not keep the locks for long.
 pub(super) const BEGIN: &str = "begin isolation level read committed; set local synchronous_commit = on; \
@@ -41,9 +42,10 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Claims one lane of a pipeline: see [`driftless_core::sink::Sink::claim`].
 pub(crate) async fn claim(
-    destination: &Arc<DestinationDatabase>,
+    follower: &Arc<SchemaFollower>,
     claim: &LaneClaim,
 ) -> Result<(LaneRecord, PgLane)> {
+    let destination = &*follower.destination;
     let session = WriterSession::open(destination).await?;
     let LaneTakeover {
         lane: record,
@@ -53,13 +55,13 @@ pub(crate) async fn claim(
     tracing::debug!(pipeline = %claim.pipeline, lane = claim.lane, epoch = record.epoch, "claimed");
     warn_about_settings(&session, destination.layout, destination.has_secrets);
     if !destination.has_secrets
-        && let Some(found) = check_sink::superuser(&session.client).await?
+        && let Some(found) = sink_checks::superuser(&session.client).await?
     {
         destination
             .superuser_warning
             .call_once(|| tracing::warn!(fix = found.advice, "at the destination, {}", found.what));
     }
-    let lane = PgLane::new(destination, claim, foreign, session, &record);
+    let lane = PgLane::new(follower, claim, foreign, session, &record);
     Ok((record, lane))
 }
 
@@ -116,7 +118,7 @@ async fn create_tables(session: &WriterSession, layout: DataLayout) -> Result<()
             .map_err(broken)?;
     }
     if layout == DataLayout::Cluster {
-        super::teleport::create_tables(session).await?;
+        super::teleport_tables::create_tables(session).await?;
     }
     Ok(())
 }
@@ -134,7 +136,7 @@ pub(crate) async fn decide(
     let target = if layout == DataLayout::Raw {
         String::new()
     } else {
-        crate::name::qualified(&session.schema, "kv")
+        crate::sql_name::qualified(&session.schema, "kv")
     };
     if layout != DataLayout::Raw && known.is_none() && ledger::is_complete(&session.client).await? {
         let text = "select name from driftless.pipeline where manifest->>'target' = $1";

@@ -9,10 +9,12 @@ use driftless_core::ledger::refuse_if_claimed;
 use driftless_core::model::{PipelineId, PipelineRecord};
 use tokio_postgres::Client;
 
-use super::{claim, ledger};
-use crate::connect::{TypedQueries as _, translate};
-use crate::writer::destination::DestinationDatabase;
-use crate::writer::session::refuse_standby;
+use super::claim;
+use crate::destination::DestinationDatabase;
+use crate::destination::session::refuse_standby;
+use crate::errors::translate;
+use crate::ledger;
+use crate::session::TypedQueries as _;
 
 const MAY_DROP_SCHEMA: &str = "\
     select not exists (select from driftless.pipeline) and not exists (select from driftless.control) \
@@ -52,7 +54,7 @@ async fn remove(client: &Client, pipeline: &PipelineId, seen: &PipelineRecord) -
         client
             .run_all(&[
                 (claim::LOCK, &[&pipeline.as_str()]),
-                (claim::LOCK_TABLES, &[]),
+                (ledger::LOCK_TABLES, &[]),
             ])
             .await
     };

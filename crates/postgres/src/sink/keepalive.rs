@@ -14,8 +14,9 @@ use tokio::sync::Mutex;
 use tokio_postgres::Client;
 use tokio_postgres::types::Type;
 
-use crate::connect::{SessionSettings, translate};
-use crate::writer::destination::DestinationDatabase;
+use crate::destination::DestinationDatabase;
+use crate::errors::translate;
+use crate::session::SessionSettings;
 
 /// Makes keepalives wait for neither the disk nor a synchronous standby, because a lost keepalive does no harm.
 const SETTINGS: &str = "set synchronous_commit = off";

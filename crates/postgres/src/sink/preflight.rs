@@ -5,21 +5,23 @@ use std::sync::Arc;
 use driftless_core::error::{ErrorKind, Result};
 use driftless_core::model::{CheckFinding, DataLayout, LaneClaim, SourceTable};
 
-use super::{build, create, ledger, teleport};
-use crate::connect::TypedQueries;
-use crate::writer::destination::DestinationDatabase;
-use crate::writer::locks;
-use crate::writer::session::WriterSession;
-use crate::writer::target::DestinationTable;
+use super::{build_tables, teleport_tables};
+use crate::destination::session::WriterSession;
+use crate::destination::table::DestinationTable;
+use crate::destination::{create_table, locks};
+use crate::ledger;
+use crate::raw::schema_follower::SchemaFollower;
+use crate::session::TypedQueries;
 
 /// Finds the problems that driftless can detect before it copies the first row: see
 /// [`driftless_core::sink::Sink::preflight`].
-pub async fn preflight(
-    destination: &DestinationDatabase,
+pub(super) async fn preflight(
+    follower: &SchemaFollower,
     claim: &LaneClaim,
     tables: &[Arc<SourceTable>],
     load: bool,
 ) -> Result<Vec<CheckFinding>> {
+    let destination = &*follower.destination;
     let session = WriterSession::for_schema(destination).await?;
     session.client.send(locks::SET_READ_TIMEOUT);
     let mut refused = Vec::new();
@@ -32,18 +34,20 @@ pub async fn preflight(
         refused.push(CheckFinding::of_error(&error));
     }
     if destination.layout == DataLayout::Raw {
-        refused.extend(build::refusals(&session, destination, tables, load).await?);
+        refused.extend(build_tables::refusals(&session, follower, tables, load).await?);
         return Ok(refused);
     }
-    match teleport::is_complete(&session).await {
+    match teleport_tables::is_complete(&session).await {
         Err(error) => refused.push(CheckFinding::of_error(&error)),
         Ok(true) => {}
         Ok(false)
             if DestinationTable::find(&session, &session.schema, "kv")
                 .await?
                 .is_some() => {}
-        Ok(false) => refused
-            .extend(create::dry_run(&session, &[Arc::new(teleport::kv(&session.schema))]).await?),
+        Ok(false) => refused.extend(
+            create_table::dry_run(&session, &[Arc::new(teleport_tables::kv(&session.schema))])
+                .await?,
+        ),
     }
     Ok(refused)
 }

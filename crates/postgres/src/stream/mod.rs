@@ -1,7 +1,7 @@
 //! Follows the changes of a PostgreSQL source: driftless' own walreceiver.
 //!
 //! ```text
-//! server ──▶ receiver (a task: reads, answers) ──▶ link (whole frames, bounded) ──▶ tail ──▶ assemble ──▶ batches
+//! server ──▶ receiver (a task: reads, answers) ──▶ link (whole frames, bounded) ──▶ tail ──▶ assembler ──▶ batches
 //!                    ▲                                                               └▶ spool (streamed transactions)
 //!                    └────────── released position, wake-ups ◀───────────────────────┘
 //! ```
@@ -12,17 +12,13 @@
 //! Invariant: the receiver alone answers the server, even while the sink is slow or away. It lets the server forget
 //! only changes that `ChangeStream::release` has released.
 
-mod assemble;
-mod definitions;
-mod link;
-mod receiver;
+pub(crate) mod catalog_reader;
+mod change_assembler;
+pub(crate) mod receiver;
+pub(crate) mod receiver_link;
 mod relations;
-mod sequences;
-mod source;
-mod spectator;
+pub(crate) mod slot_monitor;
+pub(crate) mod spectator;
 mod spool;
-mod table_changes;
-mod tail;
-mod watch;
-
-pub use source::PostgresSource;
+pub(crate) mod table_changes;
+pub(crate) mod tail;

@@ -12,29 +12,29 @@ use driftless_core::error::{Error, ErrorKind, Result};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::Instant;
 
-use super::link::{CHUNK, DisconnectReason, ReplicationLink};
+use super::receiver_link::{CHUNK, DisconnectReason, ReplicationLink};
 use crate::wire::frames::{self, ErrorResponseFields, ServerFrame};
 use crate::wire::{Lsn, pgoutput};
 
 /// A socket, with or without TLS.
-pub(super) trait ReplicationSocket: AsyncRead + AsyncWrite + Unpin + Send + 'static {}
+pub(crate) trait ReplicationSocket: AsyncRead + AsyncWrite + Unpin + Send + 'static {}
 impl<T: AsyncRead + AsyncWrite + Unpin + Send + 'static> ReplicationSocket for T {}
 
 /// The parameters of a replication stream.
 #[derive(Clone, Debug)]
-pub(super) struct ReplicationParameters {
-    pub(super) slot: String,
-    pub(super) publication: String,
+pub(crate) struct ReplicationParameters {
+    pub(crate) slot: String,
+    pub(crate) publication: String,
     /// The start position: the stream brings transactions whose commit record begins at or after it.
-    pub(super) start: Lsn,
+    pub(crate) start: Lsn,
     /// The server's version, as in `server_version_num`.
-    pub(super) version: u32,
-    pub(super) binary: bool,
+    pub(crate) version: u32,
+    pub(crate) binary: bool,
     /// Whether the server may send large transactions before they have ended.
-    pub(super) streaming: bool,
+    pub(crate) streaming: bool,
     /// The server's `wal_sender_timeout`; zero if it has none.
-    pub(super) timeout: Duration,
-    pub(super) max_frame: usize,
+    pub(crate) timeout: Duration,
+    pub(crate) max_frame: usize,
 }
 
 /// LIMIT: longest time between two reports, so that `pg_stat_replication` stays useful. If a third of
@@ -111,7 +111,7 @@ impl ReplicationParameters {
 
 /// Starts the stream on a connection whose session is idle. `residual` holds the bytes that were already read from the
 /// connection. The spawned task ends when the connection or the tail is gone.
-pub(super) async fn start<T: ReplicationSocket>(
+pub(crate) async fn start<T: ReplicationSocket>(
     io: T,
     residual: &[u8],
     plan: ReplicationParameters,

@@ -17,16 +17,16 @@ use driftless_core::model::SourceTable;
 use driftless_core::source::BoxedFuture;
 use hashbrown::HashMap;
 
-use super::sequences::{self, SerialColumn};
-use crate::catalog::{self, FoundSequences};
 use crate::kv_row::KvColumnIndexes;
-use crate::name;
-use crate::shape::{ColumnShape, TableShape};
+use crate::raw::sequences::follow::{self, SerialColumn};
+use crate::raw::sequences::lookup::FoundSequences;
+use crate::table_shape::{ColumnShape, TableShape};
 use crate::wire::Lsn;
 use crate::wire::pgoutput::{RelationColumn, RelationMessage, TupleData};
+use crate::{catalog, sql_name};
 
 /// The lookups in the source's catalog that the stream needs.
-pub(super) trait TableDefinitionLookup: Send + Sync {
+pub(crate) trait TableDefinitionLookup: Send + Sync {
     /// Returns a table as it is now; `None` if it no longer exists. A caller may drop the future: the next call for
     /// this table continues the same query.
     fn shape(&self, oid: u32) -> BoxedFuture<'_, Option<TableShape>>;
@@ -63,7 +63,7 @@ impl FollowedTable {
     pub(super) fn new(shape: TableShape, text: Option<KvColumnIndexes>) -> Self {
         Self {
             table: shape.table(),
-            serials: sequences::serials(&shape),
+            serials: follow::serials(&shape),
             shape,
             text,
         }
@@ -190,7 +190,7 @@ impl RelationCache {
             .or_else(|| before.map(|before| &before.shape));
         let (schema, table) = known.map_or(logged, |known| (&known.schema, &known.name));
         let is_renamed = (schema, table) != logged;
-        let name = name::text(schema, table);
+        let name = sql_name::text(schema, table);
         let schema = schema.to_owned();
         let table = table.to_owned();
         if !definitions.is_replicated(&schema, &table) || self.stale.contains(&name) {

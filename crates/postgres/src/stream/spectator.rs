@@ -17,13 +17,15 @@ use futures_util::TryStreamExt as _;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::{Client, RowStream};
 
-use crate::admin::check_settings::{ServerSettings, last_slot, require_decoding};
+use crate::admin::server_settings::{ServerSettings, last_slot, require_decoding};
 use crate::body::{self, ColumnValue};
 use crate::catalog::{self, CatalogPurpose, TableScope};
-use crate::connect::{PostgresConnector, SessionSettings, TypedQueries as _, translate};
-use crate::name::{TableName, literal, qualified};
+use crate::connect::PostgresConnector;
+use crate::errors::translate;
 use crate::options::PostgresOptions;
-use crate::shape::{ColumnShape, TableShape};
+use crate::session::{SessionSettings, TypedQueries as _};
+use crate::sql_name::{TableName, literal, qualified};
+use crate::table_shape::{ColumnShape, TableShape};
 use crate::wire::test_decoding::{self, DecodedChange, TextDatum, TextTuple};
 
 /// The pause after the server had no changes.
@@ -40,7 +42,7 @@ const LIMITS: &str = "select pg_catalog.set_config(name, value, false) \
     from (values ('idle_session_timeout', '60s'), ('tcp_user_timeout', '60s'), ('statement_timeout', '0')) wanted(name, value) \
     join pg_catalog.pg_settings using (name)";
 
-pub(super) struct PostgresSpectator {
+pub(crate) struct PostgresSpectator {
     /// Owns the slot.
     session: Client,
     slot: String,
@@ -60,7 +62,7 @@ struct SeenTable {
 }
 
 impl PostgresSpectator {
-    pub(super) async fn open(
+    pub(crate) async fn open(
         options: &PostgresOptions,
         endpoint: &PostgresConnector,
         feed: &PostgresConnector,

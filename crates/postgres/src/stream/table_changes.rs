@@ -16,21 +16,22 @@ use driftless_core::error::{Error, Result};
 use tokio_postgres::Client;
 
 use crate::admin::publication::{self, PublicationState};
-use crate::admin::{TableName, quoted};
 use crate::catalog::{FoundTables, UnsupportedTable};
-use crate::connect::{TypedQueries as _, translate};
+use crate::errors::translate;
 use crate::fingerprint;
-use crate::shape::TableShape;
+use crate::session::TypedQueries as _;
+use crate::sql_name::{TableName, quoted};
+use crate::table_shape::TableShape;
 
-pub(super) type TableStates = BTreeMap<TableName, TableState>;
+pub(crate) type TableStates = BTreeMap<TableName, TableState>;
 
 /// The state of a table, recorded to detect later changes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct TableState {
+pub(crate) struct TableState {
     /// The object id, which distinguishes the table from earlier ones of the same name.
-    pub(super) oid: u32,
+    pub(crate) oid: u32,
     /// How the table is published, see [`PublicationState::fingerprint`]; empty if unknown.
-    pub(super) published: String,
+    pub(crate) published: String,
     /// The parts of the table's definition that show whether the stream may have missed changes, see [`fingerprint`].
     definition: String,
 }
@@ -47,22 +48,22 @@ impl TableState {
 
 /// The differences between the source's catalog now and at the last pin.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct CatalogDifferences {
+pub(crate) struct CatalogDifferences {
     /// Tables whose copy may be incomplete. Such a table was removed from the publication, was altered, or was
     /// published by hand and never copied.
-    pub(super) incomplete: Vec<TableName>,
+    pub(crate) incomplete: Vec<TableName>,
     /// Whether the publication is gone.
     is_unpublished: bool,
     /// Renamed tables: the old name, then the new one.
-    pub(super) renamed: Vec<(TableName, TableName)>,
+    pub(crate) renamed: Vec<(TableName, TableName)>,
     /// Tables that the next pin adds.
-    pub(super) added: Vec<TableName>,
+    pub(crate) added: Vec<TableName>,
     /// The tables for which an operator must act.
-    pub(super) blocked: Vec<String>,
+    pub(crate) blocked: Vec<String>,
     /// A message for the operator: why the `blocked` tables are not replicated, and which statements to run.
-    pub(super) why: String,
+    pub(crate) why: String,
     /// Tables that are in the stream and can no longer be replicated.
-    pub(super) unreplicable: Vec<UnsupportedTable>,
+    pub(crate) unreplicable: Vec<UnsupportedTable>,
 }
 
 /// The current state of the source's tables and of the publication.
@@ -86,7 +87,7 @@ struct PublishedTableState<'a> {
 }
 
 /// Returns the state of each of `tables`, by name.
-pub(super) fn states(tables: &[TableShape]) -> TableStates {
+pub(crate) fn states(tables: &[TableShape]) -> TableStates {
     let known = |shape: &TableShape| TableState {
         oid: shape.oid,
         definition: fingerprint::of(shape),
@@ -100,7 +101,7 @@ pub(super) fn states(tables: &[TableShape]) -> TableStates {
 
 /// Reads the catalog and compares it with `known`, the tables of the last pin. If `known` is `None`, sets it to the
 /// published tables.
-pub(super) async fn diff(
+pub(crate) async fn diff(
     client: &Client,
     publication: (&str, bool),
     found: &FoundTables,
@@ -130,7 +131,7 @@ pub(super) async fn diff(
 ///
 /// # Errors
 /// Refused if a published table can no longer be replicated, unless it is known to be `stale`.
-pub(super) async fn pinnable(
+pub(crate) async fn pinnable(
     client: &Client,
     publication: (&str, bool),
     found: &FoundTables,
@@ -154,7 +155,7 @@ pub(super) async fn pinnable(
 ///
 /// # Errors
 /// Refused, naming all tables.
-pub(super) fn refuse(lost: &[UnsupportedTable]) -> Result<()> {
+pub(crate) fn refuse(lost: &[UnsupportedTable]) -> Result<()> {
     if lost.is_empty() {
         return Ok(());
     }
@@ -320,7 +321,7 @@ impl<'a> PublishedTableState<'a> {
 
 impl CatalogDifferences {
     /// Forgets the differences of tables that the stream leaves out anyway.
-    pub(super) fn leave_out(&mut self, stale: &BTreeSet<String>) {
+    pub(crate) fn leave_out(&mut self, stale: &BTreeSet<String>) {
         let is_followed = |table: &TableName| !stale.contains(&table.text());
         self.incomplete.retain(is_followed);
         self.added.retain(is_followed);
@@ -330,7 +331,7 @@ impl CatalogDifferences {
     }
 
     /// Returns why the stream must end, with the tables that need a resync; `None` if it can continue.
-    pub(super) fn gap(&self) -> Option<Error> {
+    pub(crate) fn gap(&self) -> Option<Error> {
         let renamed: Vec<_> = self
             .renamed
             .iter()
@@ -369,7 +370,7 @@ impl CatalogDifferences {
 
     /// Postpones the copy of new tables: only reports them, and lets the stream continue. Copying them needs a new pin.
     /// That pin would wait for all open transactions, and replication of all tables would pause meanwhile.
-    pub(super) fn postpone(&mut self) {
+    pub(crate) fn postpone(&mut self) {
         let added = std::mem::take(&mut self.added);
         self.blocked.extend(added.iter().map(TableName::text));
         let sep = if self.why.is_empty() { "" } else { "; " };

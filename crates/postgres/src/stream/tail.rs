@@ -17,11 +17,11 @@ use hashbrown::HashMap;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-use super::assemble::ChangeAssembler;
-use super::link::{DisconnectReason, ReplicationLink};
+use super::change_assembler::ChangeAssembler;
+use super::receiver_link::{DisconnectReason, ReplicationLink};
 use super::relations::{RelationCache, TableDefinitionLookup};
-use super::sequences::{LatestReading, spawn_reader};
 use super::spool::{BLOCK, SpoolReader, TransactionSpool};
+use crate::raw::sequences::follow::{LatestReading, spawn_reader};
 use crate::wire::Lsn;
 use crate::wire::frames::{self, ServerFrame};
 use crate::wire::pgoutput::{self, PgoutputMessage, table_of};
@@ -37,7 +37,7 @@ const CHANGE_COST: usize = 64;
 const SPOOLED_IN_MEMORY: usize = 2 << 20;
 
 /// The stream of one replication slot.
-pub(super) struct PostgresTail {
+pub(crate) struct PostgresTail {
     link: Arc<ReplicationLink>,
     partition: PartitionId,
     pool: BatchPool,
@@ -82,7 +82,7 @@ enum FramePauseReason {
 }
 
 impl PostgresTail {
-    pub(super) fn new(
+    pub(crate) fn new(
         link: Arc<ReplicationLink>,
         partition: PartitionId,
         from: &Checkpoint,
@@ -92,8 +92,14 @@ impl PostgresTail {
         state_dir: PathBuf,
     ) -> Result<Self> {
         let sequences = LatestReading::default();
-        let reader = sequences_every
-            .map(|every| spawn_reader(Arc::clone(&definitions), Arc::clone(&sequences), every));
+        let reader = sequences_every.map(|every| {
+            let definitions = Arc::clone(&definitions);
+            let read = move || {
+                let definitions = Arc::clone(&definitions);
+                async move { definitions.sequences().await }
+            };
+            spawn_reader(read, Arc::clone(&sequences), every)
+        });
         Ok(Self {
             link,
             assembler: ChangeAssembler::new(partition.clone(), from.get(&partition))?,

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use super::*;
-use crate::catalog::FoundSequences;
-use crate::shape::{ColumnShape, TableShape};
+use crate::raw::sequences::lookup::FoundSequences;
+use crate::table_shape::{ColumnShape, TableShape};
 
 const TABLE: u32 = 7;
 /// How long the caller waits before it drops `next`.

@@ -9,7 +9,7 @@
 use driftless_core::error::{Error, Result};
 
 use super::Lsn;
-use super::read::WireReader;
+use super::reader::WireReader;
 
 /// Bytes before the payload of any message: tag and length.
 pub(crate) const HEADER: usize = 5;

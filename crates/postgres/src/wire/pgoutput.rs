@@ -10,7 +10,7 @@ use driftless_core::model::UnixMicros;
 
 use super::Lsn;
 use super::frames::EPOCH_MICROS;
-use super::read::WireReader;
+use super::reader::WireReader;
 
 /// A row of a table, in the protocol's `TupleData` form.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -8,7 +8,7 @@
 
 use driftless_core::error::{Error, Result};
 
-use crate::name::TableName;
+use crate::sql_name::TableName;
 
 /// One line. It may hold line breaks, within a value.
 #[derive(Debug, PartialEq, Eq)]

@@ -11,15 +11,15 @@ use std::sync::Arc;
 use driftless_core::error::{Error, Result};
 use tokio_postgres::types::ToSql;
 
-use super::arrays::RawValue;
-use super::feed::{OutgoingRows, RowSender};
-use super::locks;
-use super::pipeline::{StatementPurpose, TransactionFailure};
-use super::session::get;
-use super::sort::{SortedChanges, TableChangeGroup};
-use super::sql::{self, ValueEncoding};
-use super::target::TableBinding;
+use super::row_sender::{OutgoingRows, RowSender};
+use super::sorted_changes::{SortedChanges, TableChangeGroup};
+use super::sql;
+use super::statement_pipeline::{StatementPurpose, TransactionFailure};
+use super::table_binding::TableBinding;
 use crate::body::{ColumnValue, ColumnValueIter, key_columns};
+use crate::column_arrays::{RawValue, ValueEncoding};
+use crate::destination::locks;
+use crate::destination::session::get;
 
 /// A way to write rows. The writer tries the ways in this order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -16,17 +16,17 @@ use driftless_core::error::{Error, Result};
 use driftless_core::model::{ChangeBatch, RowChange};
 
 use super::apply::{RowProjection, key_values};
-use super::arrays::RawValue;
-use super::feed::{OutgoingRows, RowSender};
-use super::pipeline::{StatementPurpose, TransactionFailure};
-use super::session::get;
-use super::sort::{SortedChanges, TableChangeGroup};
+use super::row_sender::{OutgoingRows, RowSender};
+use super::sorted_changes::{SortedChanges, TableChangeGroup};
 use super::sql;
-use super::target::TableBinding;
+use super::statement_pipeline::{StatementPurpose, TransactionFailure};
+use super::table_binding::TableBinding;
 use crate::body::{ColumnValue, ColumnValueIter, push_bytes};
 use crate::catalog::equality;
-use crate::connect::TypedQueries as _;
-use crate::shape::TableShape;
+use crate::column_arrays::RawValue;
+use crate::destination::session::get;
+use crate::session::TypedQueries as _;
+use crate::table_shape::TableShape;
 
 /// LIMIT: pairs of rows in one query to the source. The answer is held in memory.
 const PAIRS: usize = 256;
@@ -292,7 +292,7 @@ fn both_rows_current(binding: &TableBinding, constraint: &UniqueConstraint) -> E
          which only the destination has; run `{}` there",
         binding.target.name,
         constraint.name,
-        super::pipeline::unique_removal(&binding.target, &binding.shape.schema, &constraint.name)
+        super::statement_pipeline::unique_removal(&binding.target, &binding.shape.schema, &constraint.name)
     ))
     .in_tables([&binding.target.name])
 }

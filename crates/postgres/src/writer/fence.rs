@@ -15,8 +15,9 @@ use std::time::Duration;
 use driftless_core::error::{Error, ErrorKind, Result};
 use tokio_postgres::Client;
 
-use super::session::{get, unsigned};
-use crate::connect::{TypedQueries as _, translate};
+use crate::destination::session::{get, unsigned};
+use crate::errors::translate;
+use crate::session::TypedQueries as _;
 
 /// LIMIT: how long to wait for the end of a terminated session. A session normally ends within milliseconds, unless its
 /// server process hangs in the kernel.

@@ -5,8 +5,8 @@
 use driftless_core::model::{ChangeSelection, shown};
 
 use crate::body::{ColumnValue, ColumnValueIter};
-use crate::name;
-use crate::shape::{ColumnShape, TableShape, TableShapeCache};
+use crate::sql_name;
+use crate::table_shape::{ColumnShape, TableShape, TableShapeCache};
 
 /// The OIDs of `json` and `xml`, whose binary form is their text.
 const TEXTS: [u32; 2] = [114, 142];
@@ -18,15 +18,15 @@ pub(crate) fn describe_invalid_text(changes: &ChangeSelection) -> Option<String>
     changes.iter().filter(|row| !row.body.is_empty()).find_map(|row| {
         let shape = shapes.get(row.table).ok()?;
         let column = &shape.columns[invalid_column(&shape, row.body)?];
-        let keys: Vec<String> = shape.key.iter().map(|&index| name::quoted(&shape.columns[index].name)).collect();
+        let keys: Vec<String> = shape.key.iter().map(|&index| sql_name::quoted(&shape.columns[index].name)).collect();
         Some(format!(
             "column {:?} of row {} holds bytes that are not valid UTF-8; find the row with this query at the source: \
              select {} from {} where {}::text ~ '[\\x80-\\xff]'",
             column.name,
             shown(&row.table.name, row.key),
             keys.join(", "),
-            name::qualified(&shape.schema, &shape.name),
-            name::quoted(&column.name)
+            sql_name::qualified(&shape.schema, &shape.name),
+            sql_name::quoted(&column.name)
         ))
     })
 }

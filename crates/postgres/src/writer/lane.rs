@@ -15,18 +15,22 @@ use driftless_core::model::{
 };
 
 use super::apply::WriteMethod;
-use super::arrays::{BufferPool, EncodedParameter};
-use super::bindings::TableBindingCache;
-use super::destination::DestinationDatabase;
-use super::feed::RowSender;
-use super::locks::LockWait;
-use super::pipeline::{SentTransaction, StatementPipeline, StatementPurpose, TransactionFailure};
-use super::session::{WriterSession, unsigned};
-use super::sort::SortedChanges;
-use super::target::refuse_unlogged;
-use super::{fence, sql, types};
-use crate::connect::TypedQueries;
-use crate::connect::translate;
+use super::binding_cache::TableBindingCache;
+use super::row_sender::RowSender;
+use super::sorted_changes::SortedChanges;
+use super::statement_pipeline::{
+    SentTransaction, StatementPipeline, StatementPurpose, TransactionFailure,
+};
+use super::{fence, sql};
+use crate::column_arrays::{BufferPool, EncodedParameter};
+use crate::destination::DestinationDatabase;
+use crate::destination::locks::LockWait;
+use crate::destination::session::{WriterSession, unsigned};
+use crate::destination::table::refuse_unlogged;
+use crate::errors::translate;
+use crate::raw::extend_types;
+use crate::raw::schema_follower::SchemaFollower;
+use crate::session::TypedQueries;
 
 /// Whether a transaction is open with staged changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,6 +45,7 @@ enum StagingState {
 pub(crate) struct PgLane {
     /// The destination.
     pub destination: Arc<DestinationDatabase>,
+    follower: Arc<SchemaFollower>,
     /// Name of the pipeline.
     pub pipeline: String,
     lane: i32,
@@ -62,21 +67,22 @@ pub(crate) struct PgLane {
 impl PgLane {
     /// Creates the lane that `session` has claimed, in the state that `record` describes.
     pub(crate) fn new(
-        destination: &Arc<DestinationDatabase>,
+        follower: &Arc<SchemaFollower>,
         claim: &LaneClaim,
         foreign: bool,
         session: WriterSession,
         record: &LaneRecord,
     ) -> Self {
         Self {
-            destination: Arc::clone(destination),
+            destination: Arc::clone(&follower.destination),
+            follower: Arc::clone(follower),
             pipeline: claim.pipeline.as_str().to_owned(),
             lane: i32::from(claim.lane),
             epoch: record.epoch.cast_signed(),
             foreign,
             session: Some(session),
             bindings: TableBindingCache::default(),
-            generation: destination.generation(),
+            generation: follower.destination.generation(),
             buffers: BufferPool::default(),
             number: record.number,
             highest: record.number,
@@ -368,7 +374,7 @@ impl PgLane {
         way: WriteMethod,
     ) -> Result<SentTransaction> {
         let advance = whole.map(|commit| self.advance(commit)).transpose()?;
-        let to = Arc::clone(&self.destination);
+        let follower = Arc::clone(&self.follower);
         let mut sender = self.sender()?;
         let widened = sender.bindings.widened;
         if whole.is_none() {
@@ -377,7 +383,7 @@ impl PgLane {
         let mut sorted = Box::pin(SortedChanges::new(
             changes,
             sender.session,
-            &to,
+            &follower,
             sender.bindings,
         ))
         .await?;
@@ -483,15 +489,14 @@ impl PgLane {
                 self.way_after_conflict(way, error.tables()).ok_or(failure)
             }
             TransactionFailure::InvalidValue(_) => {
-                let added = types::add_missing(&self.destination, changes)
+                let added = extend_types::add_missing(&self.destination, changes)
                     .await
                     .map_err(TransactionFailure::Other)?;
                 if added { Ok(way) } else { Err(failure) }
             }
             // The next session begins by creating the missing partition.
             TransactionFailure::Other(error)
-                if self.destination.schema().is_some()
-                    && crate::connect::errors::lacks_partition(&error) =>
+                if self.follower.schema().is_some() && crate::errors::lacks_partition(&error) =>
             {
                 Err(TransactionFailure::Other(Error::new(
                     ErrorKind::StageLost,

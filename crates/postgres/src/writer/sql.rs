@@ -7,14 +7,7 @@
 
 use std::ops::Range;
 
-/// The form in which a column's values are sent.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub(crate) enum ValueEncoding {
-    /// In the type's binary form.
-    Binary,
-    /// In the type's text form.
-    Text,
-}
+use crate::column_arrays::ValueEncoding;
 
 /// One column of a feed.
 #[derive(Clone, Copy, Debug)]
@@ -23,7 +16,7 @@ pub(crate) struct FeedColumn<'a> {
     pub name: &'a str,
     /// The column's type without modifier, as `format_type` prints it.
     pub type_sql: &'a str,
-    /// See [`super::target::TargetColumn::to_enum`].
+    /// See [`crate::destination::table::TargetColumn::to_enum`].
     pub to_enum: &'a str,
     /// The type's equality operator.
     pub equality: &'a str,
@@ -260,21 +253,10 @@ pub(crate) const ADVANCE: &str = "\
 /// Fails with a division by zero if the lane does not have this epoch. Parameters: pipeline, lane, epoch.
 pub(crate) const OWNED: &str = "select 1 / (select count(*) from driftless.lane where pipeline = $1::text and lane = $2::int and epoch = $3::bigint)";
 
-/// Sets sequences to values, within their bounds. Skips a sequence that the destination lacks or the role may not set;
-/// `verify` finds these. Parameters: schemas, names and values. Unless `is_called`, a sequence returns its value next.
-pub(crate) fn sequences(is_called: bool) -> String {
-    format!(
-        "select setval(c.oid::regclass, greatest(least(v, q.seqmax), q.seqmin), {is_called}) \
-         from unnest($1::text[], $2::text[], $3::text[]::bigint[]) as u(schema, name, v) \
-         join pg_namespace n on n.nspname = u.schema join pg_class c on c.relnamespace = n.oid and c.relname = u.name \
-         join pg_sequence q on q.seqrelid = c.oid where v is not null and has_sequence_privilege(seqrelid, 'update')"
-    )
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::name;
+    use crate::sql_name;
 
     fn feed(temporary: Option<&str>) -> StatementInput<'_> {
         let column = |name, type_sql, form| FeedColumn {
@@ -297,7 +279,10 @@ mod tests {
 
     #[test]
     fn names_are_quoted_safely() {
-        assert_eq!(name::qualified("a\"; drop", "b"), "\"a\"\"; drop\".\"b\"");
+        assert_eq!(
+            sql_name::qualified("a\"; drop", "b"),
+            "\"a\"\"; drop\".\"b\""
+        );
     }
 
     #[test]

@@ -5,12 +5,10 @@ use std::time::{Duration, Instant};
 use driftless_core::error::{Error, ErrorKind};
 use driftless_core::model::Checkpoint;
 use driftless_core::source::Source as _;
-use driftless_postgres::admin::{
-    TableName, head, publication, resume_check, slot, snapshot_position,
-};
+use driftless_postgres::admin::{head, publication, resume_check, slot, snapshot_position};
 use driftless_postgres::wire::lsn::Lsn;
 use driftless_postgres::{
-    PostgresConnector, PostgresOptions, PostgresSource, ReplicationConn, SessionSettings,
+    PostgresConnector, PostgresOptions, PostgresSource, ReplicationConn, SessionSettings, TableName,
 };
 use driftless_testkit::postgres;
 use driftless_testkit::until::{PATIENCE, until};
@@ -571,6 +569,6 @@ async fn take_position(
     followed: bool,
 ) -> driftless_core::error::Result<snapshot_position::SnapshotPosition> {
     let mut connections =
-        driftless_postgres::connect::feed::FeedConnections::open(endpoint).await?;
+        driftless_postgres::connect::feed_connections::FeedConnections::open(endpoint).await?;
     snapshot_position::snapshot_position(&mut connections, options, tables, followed).await
 }

@@ -3,8 +3,8 @@
 use driftless_core::model::{CheckFinding, DataLayout, FindingSeverity};
 use driftless_core::source::Source;
 use driftless_postgres::PostgresOptions;
-use driftless_postgres::admin::check;
-use driftless_postgres::stream::PostgresSource;
+use driftless_postgres::PostgresSource;
+use driftless_postgres::check;
 use driftless_testkit::postgres;
 
 use crate::pg_options;

@@ -12,11 +12,11 @@ use driftless_core::model::{
 };
 use driftless_core::sink::{Sink, SinkWriter};
 use driftless_core::store::RowStore;
-use driftless_postgres::admin::check;
 use driftless_postgres::catalog::{self, CatalogPurpose};
-use driftless_postgres::shape::{ColumnShape, TableConstraint, TableShape};
+use driftless_postgres::check;
 use driftless_postgres::sink::PgSink;
 use driftless_postgres::store::PgStore;
+use driftless_postgres::table_shape::{ColumnShape, TableConstraint, TableShape};
 use driftless_postgres::{PostgresConnector, PostgresOptions, PostgresSource, kv_row};
 use driftless_testkit::postgres::{self, PostgresServer};
 use driftless_testkit::until::{PATIENCE, until};

@@ -10,8 +10,9 @@ use driftless_core::model::{ChangeBatch, ChangeOp, PartitionId, Position, Positi
 use driftless_core::sink::Sink as _;
 use driftless_core::store::{RowStore, ScanRange};
 use driftless_postgres::catalog::{self, CatalogPurpose, TablePattern, TableScope};
-use driftless_postgres::shape::{ReplicaIdentity, TableShape};
+use driftless_postgres::raw::sequences::lookup::find_sequences;
 use driftless_postgres::store::PgStore;
+use driftless_postgres::table_shape::{ReplicaIdentity, TableShape};
 use driftless_postgres::{PgSink, PostgresConnector, body, kv_row};
 use driftless_testkit::postgres::{self, PostgresServer};
 use tokio_postgres::Client;
@@ -433,7 +434,7 @@ async fn sequences_are_read_as_far_as_the_role_may() {
     let shapes = shapes(source, &from, &["*.*"]).await;
     let tables: Vec<u32> = shapes.iter().map(|shape| shape.oid).collect();
     let client = connect(source, &from).await;
-    let found = catalog::sequences(&client, &tables, &[]).await.unwrap();
+    let found = find_sequences(&client, &tables, &[]).await.unwrap();
     let values = found.values;
     let read: Vec<_> = values.iter().map(|v| (&*v.name, v.last)).collect();
     assert_eq!(
@@ -456,7 +457,7 @@ async fn sequences_are_read_as_far_as_the_role_may() {
         .batch_execute(&format!("set role {role}"))
         .await
         .unwrap();
-    let found = catalog::sequences(&client, &tables, &[]).await.unwrap();
+    let found = find_sequences(&client, &tables, &[]).await.unwrap();
     let read: Vec<_> = found
         .values
         .iter()

@@ -10,9 +10,9 @@ use driftless_core::model::{
 };
 use driftless_core::source::{ChangeStream, Source};
 use driftless_postgres::PostgresOptions;
+use driftless_postgres::PostgresSource;
 use driftless_postgres::body::{self, ColumnValue, ColumnValueIter};
-use driftless_postgres::shape::TableShape;
-use driftless_postgres::stream::PostgresSource;
+use driftless_postgres::table_shape::TableShape;
 use driftless_testkit::postgres::{self, PostgresServer};
 use driftless_testkit::until::PATIENCE;
 

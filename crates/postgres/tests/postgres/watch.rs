@@ -8,7 +8,7 @@ use driftless_core::error::{Error, ErrorKind};
 use driftless_core::model::{ChangeBatch, Checkpoint, DataLayout};
 use driftless_core::source::{ChangeStream, Source};
 use driftless_postgres::PostgresOptions;
-use driftless_postgres::stream::PostgresSource;
+use driftless_postgres::PostgresSource;
 use driftless_testkit::postgres::{self, PostgresServer};
 use driftless_testkit::test_size::figure;
 use driftless_testkit::timing::timing;

@@ -1,0 +1,341 @@
+//! Creates the tables that the destination lacks, and builds their keys and indexes after the first copy.
+//!
+//! Invariants:
+//! - driftless never alters a table that it did not create, except to add new columns of the source's table.
+//! - driftless creates tables only if all existing tables match the source's. Otherwise one error names all tables that
+//!   differ.
+//! - `driftless.made_table` records each table that driftless created, and whether the table still lacks its keys. So
+//!   the next run finishes what an interrupted run began.
+
+use std::sync::Arc;
+
+use driftless_core::endpoint::SchemaAlignment;
+use driftless_core::error::{Error, Result};
+use driftless_core::model::{CheckFinding, DataLayout, SourceTable};
+use tokio_postgres::error::SqlState;
+
+use super::table_survey::{DestinationSurvey, UpcomingRowOrigin};
+use super::teleport_tables;
+use crate::audit;
+use crate::destination::create_table::{self, dry_run};
+use crate::destination::locks;
+use crate::destination::session::WriterSession;
+use crate::destination::table::DestinationTable;
+use crate::errors::{join_findings, translate};
+use crate::raw::add_columns::unfilled;
+use crate::raw::index_names;
+use crate::raw::schema::SchemaStage;
+use crate::raw::schema_follower::SchemaFollower;
+use crate::session::TypedQueries as _;
+use crate::table_shape::TableShape;
+
+/// Returns the tables that were dropped, or that have a column without its values: see
+/// [`driftless_core::sink::Sink::lost`].
+///
+/// # Errors
+/// Connection errors.
+pub(crate) async fn lost(
+    follower: &SchemaFollower,
+    tables: &[Arc<SourceTable>],
+) -> Result<Vec<String>> {
+    let destination = &*follower.destination;
+    let mut lost = Vec::new();
+    // In the Teleport layout, the claim reports a lost table.
+    if destination.layout == DataLayout::Cluster || tables.is_empty() {
+        return Ok(lost);
+    }
+    let session = WriterSession::for_schema(destination).await?;
+    let shapes = TableShape::of_all(tables)?;
+    destination.load_fits(&session.client).await?;
+    for (shape, target) in shapes
+        .iter()
+        .zip(DestinationTable::find_all(&session, &shapes).await)
+    {
+        let target = target.map_err(|error| error.in_tables([shape.full_name()]))?;
+        let before = destination.fitted(&shape.full_name());
+        let is_unfilled = |target: &DestinationTable| {
+            before.is_some_and(|before| !unfilled(target, shape, &before).is_empty())
+        };
+        if target.as_ref().is_none_or(is_unfilled) {
+            lost.push(shape.full_name());
+        }
+    }
+    if let Some(schema) = follower
+        .schema()
+        .filter(|_| shapes.iter().any(|shape| shape.partition_key.is_some()))
+    {
+        lost.extend(schema.regrouped(&session, &shapes).await?);
+    }
+    Ok(lost)
+}
+
+/// Creates the tables that must exist before the first change: see [`driftless_core::sink::Sink::prepare`].
+pub(super) async fn prepare(
+    follower: &SchemaFollower,
+    tables: &[Arc<SourceTable>],
+    next: UpcomingRowOrigin,
+) -> Result<()> {
+    let destination = &*follower.destination;
+    // In the Teleport layout, the claim has created the tables.
+    if destination.layout == DataLayout::Cluster {
+        return Ok(());
+    }
+    let session = WriterSession::for_schema(destination).await?;
+    // Each partition of a topic is a pipeline of its own, a *sibling*.
+    if destination.has_siblings {
+        locks::lock_tables(&session).await?;
+    }
+    // Siblings end their first copies at different times. So create keys and indexes now, not after the first copy.
+    // A log file may repeat an event, which only the key finds.
+    let next =
+        if next == UpcomingRowOrigin::Load && (destination.has_siblings || destination.is_audit) {
+            UpcomingRowOrigin::Stream
+        } else {
+            next
+        };
+    let load = next == UpcomingRowOrigin::Load;
+    let shapes = TableShape::of_all(tables)?;
+    if let Some(schema) = follower
+        .schema()
+        .filter(|_| next == UpcomingRowOrigin::Resync)
+    {
+        Box::pin(schema.rename_tables(&session, &shapes)).await?;
+    }
+    let mut survey = DestinationSurvey::of(&session, follower, &shapes, next, false).await?;
+    // With `load`, keys and indexes are built only after the first copy. So find out now whether the server would
+    // refuse them. Without `load`, `create_tables` builds them at once.
+    if load && follower.schema().is_none() {
+        survey
+            .findings
+            .extend(dry_run(&session, &survey.missing).await?);
+    }
+    if !survey.findings.is_empty() {
+        let what = format!(
+            "cannot prepare the destination: {}",
+            join_findings(&survey.findings)
+        );
+        return Err(Error::config(what).in_tables(survey.unfit));
+    }
+    let is_any_missing = !survey.missing.is_empty();
+    for shape in &survey.missing {
+        destination.record_fit(shape);
+        if !shape.invalid.is_empty() {
+            tracing::warn!(
+                table = %shape.full_name(),
+                indexes = shape.invalid.join(", "),
+                "left out indexes that are invalid at the source, because their build failed: drop or `reindex` them there"
+            );
+        }
+    }
+    destination.save_fits(&session.client, &shapes).await?;
+    if let Some(schema) = follower.schema() {
+        if is_any_missing
+            || next == UpcomingRowOrigin::Resync
+            || shapes.iter().any(|shape| shape.partition_key.is_some())
+        {
+            locks::lock_tables(&session).await?;
+            Box::pin(schema.create_tables(&session, &shapes, true)).await?;
+            destination.tables_changed();
+        }
+        if is_any_missing {
+            // The stream sends each value once, and may have done so before its sequence existed here.
+            Box::pin(schema.align_sequences(&session, &shapes, SchemaAlignment::Replica, false))
+                .await?;
+        }
+        return if load || (!is_any_missing && next == UpcomingRowOrigin::Stream) {
+            Ok(())
+        } else {
+            settle(follower, tables).await
+        };
+    }
+    create_tables(&session, &survey.missing, load).await?;
+    if is_any_missing {
+        destination.tables_changed();
+    }
+    // A PostgreSQL source needs no such step: its table `audit_version` is copied like any other.
+    if destination.is_audit && matches!(tables, [table] if table.name == audit::EVENTS) {
+        create_audit_version(&session).await?;
+    }
+    Ok(())
+}
+
+/// Creates the table `audit_version`, unless Teleport has done so. That table tells Teleport that the table of audit
+/// events exists.
+async fn create_audit_version(session: &WriterSession) -> Result<()> {
+    let found = DestinationTable::find(session, "public", "audit_version").await?;
+    if found.is_some_and(|found| !found.was_empty) {
+        return Ok(());
+    }
+    let done = session
+        .client
+        .batch_execute(&teleport_tables::version_table(audit::VERSIONS, 1))
+        .await;
+    done.map_err(|error| {
+        translate(
+            &error,
+            format!("create table {} in the destination", audit::VERSIONS),
+        )
+    })
+}
+
+/// Finds everything that [`prepare`] would refuse, and differences that only deserve a warning. Changes nothing.
+///
+/// # Errors
+/// Connection errors.
+pub(crate) async fn refusals(
+    session: &WriterSession,
+    follower: &SchemaFollower,
+    tables: &[Arc<SourceTable>],
+    load: bool,
+) -> Result<Vec<CheckFinding>> {
+    let mut survey = DestinationSurvey::of(
+        session,
+        follower,
+        &TableShape::of_all(tables)?,
+        UpcomingRowOrigin::of(load),
+        true,
+    )
+    .await?;
+    survey.findings.extend(
+        match follower.schema().filter(|_| !survey.missing.is_empty()) {
+            Some(schema) => {
+                Box::pin(schema.preflight(session, &TableShape::of_all(tables)?)).await?
+            }
+            None => dry_run(session, &survey.missing).await?,
+        },
+    );
+    Ok(survey.findings)
+}
+
+/// Creates tables from their scripts. With `load`, their keys and indexes are left for [`settle`].
+async fn create_tables(
+    session: &WriterSession,
+    shapes: &[Arc<TableShape>],
+    load: bool,
+) -> Result<()> {
+    const RECORD: &str = "insert into driftless.made_table select unnest($1), $2 \
+        on conflict (name) do update set settled = excluded.settled";
+    let scripts = shapes
+        .iter()
+        .map(|shape| create_table::table(shape, !load))
+        .collect::<Result<Vec<_>>>()?;
+    let names: Vec<_> = shapes.iter().map(|shape| shape.full_name()).collect();
+    for (index, (name, script)) in names.iter().zip(scripts).enumerate() {
+        let broken = |error| translate(&error, format!("create table {name:?} in the destination"));
+        session
+            .client
+            .batch_execute(&format!("begin; {script}"))
+            .await
+            .map_err(broken)?;
+        if index == 0 {
+            // A script also creates the tables from which its own inherits.
+            session
+                .client
+                .rows(RECORD, &[&names, &false])
+                .await
+                .map_err(broken)?;
+        }
+        session
+            .client
+            .rows(RECORD, &[&vec![name.as_str()], &!load])
+            .await
+            .map_err(broken)?;
+        session
+            .client
+            .batch_execute("commit")
+            .await
+            .map_err(broken)?;
+        tracing::info!(table = name, "created the table in the destination");
+    }
+    Ok(())
+}
+
+/// Builds the keys and indexes that [`prepare`] left for later: see [`driftless_core::sink::Sink::settle`].
+pub(crate) async fn settle(follower: &SchemaFollower, tables: &[Arc<SourceTable>]) -> Result<()> {
+    let destination = &*follower.destination;
+    if destination.layout == DataLayout::Cluster {
+        return Ok(());
+    }
+    let session = WriterSession::for_schema(destination).await?;
+    let waiting = session
+        .client
+        .values(
+            "select name from driftless.made_table where not settled",
+            &[],
+        )
+        .await;
+    let waiting: Vec<String> = waiting.map_err(|error| {
+        translate(
+            &error,
+            "look up which tables of the destination still need their keys",
+        )
+    })?;
+    let shapes = TableShape::of_all(tables)?;
+    if let Some(schema) = follower.schema().filter(|_| {
+        shapes
+            .iter()
+            .any(|shape| waiting.contains(&shape.full_name()))
+    }) {
+        Box::pin(schema.restore(&session, &shapes, SchemaStage::Keys)).await?;
+    }
+    // After a restore, these statements find out what is still missing, and why.
+    for shape in shapes {
+        if !waiting.contains(&shape.full_name()) {
+            continue;
+        }
+        let shape = index_names::free(&session, shape).await?;
+        let broken = |error| {
+            translate(
+                &error,
+                format!("build keys and indexes of table {:?}", shape.full_name()),
+            )
+            .in_tables([shape.full_name()])
+        };
+        let mut refused = Vec::new();
+        let table_sql = shape.table_name().to_string();
+        for statement in create_table::keys(&shape)
+            .into_iter()
+            .chain([format!("analyze {table_sql}")])
+        {
+            if let Err(error) =
+                locks::run_exclusive(&session, destination, &table_sql, &statement).await
+            {
+                refused.push(refused_by_rows(&shape, &error).ok_or_else(|| broken(error))?);
+            }
+        }
+        destination.tables_changed();
+        if refused.is_empty() {
+            let text = "update driftless.made_table set settled = true where name = $1";
+            session
+                .client
+                .rows(text, &[&shape.full_name()])
+                .await
+                .map_err(broken)?;
+        } else {
+            tracing::warn!(
+                table = %shape.full_name(),
+                lacks = refused.join(", "),
+                "could not build unique indexes, because rows of the destination conflict; driftless tries again when \
+                 the replica is consistent, and at each start. If the source has the same rows, its own index is \
+                 damaged: `reindex` it there"
+            );
+        }
+    }
+    Ok(())
+}
+
+/// If `error` says that two rows violate a constraint or index, returns the name of that constraint or index. Returns
+/// `None` for any other error, and if the rows violate the table's key: the pipeline cannot continue without the key.
+///
+/// driftless removes neither row, because the conflict may be temporary. An interrupted copy reads its rows at
+/// different times. If a unique value moves from row A to row B in between, the copy may have the value in both rows.
+/// The conflict ends when the pipeline brings the change of row A.
+fn refused_by_rows(shape: &TableShape, error: &tokio_postgres::Error) -> Option<String> {
+    let excluded = [SqlState::UNIQUE_VIOLATION, SqlState::EXCLUSION_VIOLATION];
+    let db = error
+        .as_db_error()
+        .filter(|db| excluded.contains(db.code()))?;
+    db.constraint()
+        .filter(|name| *name != shape.key_index)
+        .map(str::to_owned)
+}
