@@ -7,6 +7,7 @@
 
 mod docs;
 mod effects;
+mod imports;
 mod lines;
 mod mutants;
 mod proofs;
