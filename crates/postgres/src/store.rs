@@ -46,12 +46,12 @@ use crate::connect::PostgresConnector;
 use crate::errors::translate;
 use crate::raw::schema::table_scripts::TableScriptCache;
 use crate::raw::sequences;
-use crate::session::{SessionSettings, TypedQueries as _};
+use crate::session::{SessionSettings, SnapshotName, TypedQueries as _};
 use crate::table_shape::TableShape;
 use crate::{PostgresSource, fingerprint};
 
-/// LIMIT: sessions in a store's pool: one for each open statement, and two for everything else. Each [`SortedKeyRun`] opens
-/// one more session, outside the pool.
+/// LIMIT: a store's sessions in use: one for each open statement, and two for everything else. Each [`SortedKeyRun`] opens
+/// one more session, which does not count.
 const SESSIONS: usize = MAX_READERS + 2;
 /// LIMIT: disk pages (8 KiB each) to sample per range. The store cuts a table into ranges at sampled keys. A few
 /// hundred sampled rows per range are precise enough.
@@ -564,13 +564,13 @@ impl PgStore {
             holder.batch_execute("begin isolation level repeatable read read only"),
             holder.value("select pg_catalog.pg_export_snapshot()", &[])
         );
-        let snapshot = begun.and(snapshot).map_err(failed)?;
+        let snapshot: String = begun.and(snapshot).map_err(failed)?;
         let plans = self.plans.lock().clone();
         Ok(Box::new(Self {
             sessions: SnapshotSessions::new(
                 self.sessions.endpoint(),
                 SESSIONS,
-                Some((snapshot, holder)),
+                Some((SnapshotName::new(&snapshot), holder)),
             ),
             publication: self.publication.clone(),
             scripts: self.scripts.clone(),

@@ -351,6 +351,11 @@ impl PostgresConnector {
             .adopt(&self.0.login, settings, client, pid, started))
     }
 
+    /// Returns the pool in which this endpoint's sessions wait.
+    pub(crate) fn pool(&self) -> &SessionPool {
+        &self.0.pool
+    }
+
     /// Closes the idle sessions. Call it if a session was lost: the others may only seem to be open.
     pub(crate) fn close_idle(&self) {
         self.0.pool.clear();

@@ -2,6 +2,9 @@
 //!
 //! A login with TLS and a password takes seven round trips, and a command runs dozens of queries. So everything that
 //! was opened from one configured side shares its idle sessions. The pool never has more than were in use at once.
+//!
+//! Invariant: a session that reads in an exported snapshot goes only to readers of that snapshot. It stays until the
+//! snapshot is released, because a new login might fail, or reach another server.
 
 use std::collections::BTreeMap;
 use std::ops::Deref;
@@ -13,6 +16,7 @@ use tokio::time::Instant;
 use tokio_postgres::Client;
 
 use super::SessionSettings;
+use super::TypedQueries as _;
 
 /// LIMIT: how long after its login a session may be reused. After that, driftless notices that a host name leads to
 /// another server.
@@ -35,6 +39,28 @@ struct ReachedServer {
     last_use_elsewhere: Option<Instant>,
 }
 
+/// The name of an exported snapshot. Only clones are equal, because two servers may choose the same name.
+#[derive(Clone)]
+pub(crate) struct SnapshotName(Arc<str>);
+
+impl SnapshotName {
+    /// Takes the result of `pg_export_snapshot`.
+    pub(crate) fn new(name: &str) -> Self {
+        Self(name.into())
+    }
+
+    /// Returns the name as the server knows it.
+    pub(crate) fn as_str(&self) -> &str {
+        &self.0
+    }
+}
+
+impl PartialEq for SnapshotName {
+    fn eq(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.0, &other.0)
+    }
+}
+
 /// A session in use. Dropping it closes the session, because a query or a transaction may still be open.
 pub struct PooledSession {
     client: Client,
@@ -46,6 +72,8 @@ pub struct PooledSession {
     /// When its server was started.
     started: SystemTime,
     expires: Instant,
+    /// The snapshot in which its open transaction reads.
+    pub(crate) snapshot: Option<SnapshotName>,
     pool: Weak<Mutex<Vec<Self>>>,
 }
 
@@ -57,15 +85,37 @@ impl SessionPool {
 
         let mut idle = self.idle.lock();
         idle.retain(PooledSession::is_usable);
-        let index = idle
-            .iter()
-            .rposition(|session| *session.login == *login && session.started == server.started)?;
+        let index = idle.iter().rposition(|session| {
+            session.snapshot.is_none()
+                && *session.login == *login
+                && session.started == server.started
+        })?;
 
         server.last_use = Instant::now();
         Some(idle.remove(index))
     }
 
-    /// Lets a new session return to this pool for [`LIFE`]. It has the process `pid` of a server that was `started` then.
+    /// Takes the open session that was used last among those that read in `snapshot`.
+    pub(crate) fn take_in(&self, snapshot: &SnapshotName) -> Option<PooledSession> {
+        let mut idle = self.idle.lock();
+        idle.retain(PooledSession::is_usable);
+        let index = idle
+            .iter()
+            .rposition(|session| session.snapshot.as_ref() == Some(snapshot))?;
+        Some(idle.remove(index))
+    }
+
+    /// Ends the transactions of the idle sessions that read in `snapshot`, and offers them to everybody.
+    pub(crate) fn release(&self, snapshot: &SnapshotName) {
+        while let Some(mut session) = self.take_in(snapshot) {
+            session.send("rollback");
+            session.snapshot = None;
+            session.give_back();
+        }
+    }
+
+    /// Lets a new session return to this pool for [`LIFE`]. It has the process `pid` of a server that was `started`
+    /// then.
     pub(crate) fn adopt(
         &self,
         login: &Arc<str>,
@@ -83,6 +133,7 @@ impl SessionPool {
             settings,
             login: Arc::clone(login),
             expires,
+            snapshot: None,
             pool: Weak::clone(&pool),
         };
         tokio::spawn(async move {
@@ -117,9 +168,11 @@ impl SessionPool {
             .is_some_and(|server| server.last_use_elsewhere >= Some(since))
     }
 
-    /// Closes all idle sessions. Returns whether there were any.
+    /// Closes all idle sessions, except those in a snapshot. Returns whether there were any.
     pub(crate) fn clear(&self) -> bool {
-        self.idle.lock().drain(..).count() > 0
+        let mut idle = self.idle.lock();
+        let closed = idle.extract_if(.., |session| session.snapshot.is_none());
+        closed.count() > 0
     }
 }
 
@@ -132,7 +185,8 @@ impl PartialEq for SessionPool {
 impl Eq for SessionPool {}
 
 impl PooledSession {
-    /// Offers the session for reuse. The caller must have ended its transactions, and changed no setting.
+    /// Offers the session for reuse. The caller must have ended its transactions, and changed no setting. Only the
+    /// transaction of its `snapshot` stays open.
     pub(crate) fn give_back(self) {
         if let Some(idle) = self.pool.upgrade().filter(|_| self.is_usable()) {
             idle.lock().push(self);
@@ -145,7 +199,8 @@ impl PooledSession {
     }
 
     fn is_usable(&self) -> bool {
-        !self.client.is_closed() && Instant::now() < self.expires
+        let has_expired = self.snapshot.is_none() && Instant::now() >= self.expires;
+        !self.client.is_closed() && !has_expired
     }
 }
 

@@ -1,21 +1,20 @@
-//! Keeps a pool of read-only sessions, all with the same view of the data.
+//! Lends a limited number of the pool's sessions to a store. They are read-only, and have the same view of the data.
 //!
-//! A session that was in use during an error is not reused. If a caller stops reading a query's result early, the pool
+//! A session that was in use during an error is not reused. If a caller stops reading a query's result early, its lease
 //! terminates the query from another session. Otherwise the server would finish a large query whose result is no longer
 //! needed.
 
 use std::sync::Arc;
 
 use driftless_core::error::{Error, Result};
-use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_postgres::Client;
 
 use crate::connect::PostgresConnector;
 use crate::errors::translate;
-use crate::session::{PooledSession, SessionSettings, TypedQueries as _};
+use crate::session::{PooledSession, SessionSettings, SnapshotName, TypedQueries as _};
 
-/// A pool of read-only sessions that all have the same view of the data.
+/// A share of the pool: read-only sessions that all have the same view of the data.
 #[derive(Clone)]
 pub(crate) struct SnapshotSessions(Arc<SnapshotSessionsInner>);
 
@@ -23,22 +22,16 @@ struct SnapshotSessionsInner {
     endpoint: PostgresConnector,
     /// The exported snapshot that all sessions read in, and the session whose transaction holds it. Without one, each
     /// statement sees the current data.
-    snapshot: Option<(String, PooledSession)>,
-    /// The idle sessions that are in the snapshot. Others return to the endpoint.
-    idle: Mutex<Vec<PooledSession>>,
+    snapshot: Option<(SnapshotName, PooledSession)>,
     permits: Arc<Semaphore>,
 }
 
 impl Drop for SnapshotSessionsInner {
     fn drop(&mut self) {
-        for session in self
-            .idle
-            .get_mut()
-            .drain(..)
-            .chain(self.snapshot.take().map(|(_, holder)| holder))
-        {
-            session.send("rollback");
-            session.give_back();
+        if let Some((snapshot, holder)) = self.snapshot.take() {
+            self.endpoint.pool().release(&snapshot);
+            holder.send("rollback");
+            holder.give_back();
         }
     }
 }
@@ -54,17 +47,17 @@ pub(crate) struct SnapshotSession {
 }
 
 impl SnapshotSessions {
-    /// Creates a pool of at most `count` sessions.
+    /// Lends at most `count` sessions at once.
     pub(crate) fn new(
         endpoint: &PostgresConnector,
         count: usize,
-        snapshot: Option<(String, PooledSession)>,
+        snapshot: Option<(SnapshotName, PooledSession)>,
     ) -> Self {
         let permits = Arc::new(Semaphore::new(count));
         Self(Arc::new(SnapshotSessionsInner {
             endpoint: endpoint.clone(),
             snapshot,
-            idle: Mutex::default(),
+
             permits,
         }))
     }
@@ -83,12 +76,7 @@ impl SnapshotSessions {
         let permit = Arc::clone(&self.0.permits).acquire_owned().await;
         let permit = permit
             .map_err(|_| Error::bug("cannot open a session for reading: the pool is closed"))?;
-        let idle =
-            std::iter::from_fn(|| self.0.idle.lock().pop()).find(|member| !member.is_closed());
-        let member = match idle {
-            Some(member) => member,
-            None => self.connect().await?,
-        };
+        let member = self.borrow().await?;
         Ok(SnapshotSession {
             member: Some(member),
             sessions: self.clone(),
@@ -98,19 +86,27 @@ impl SnapshotSessions {
         })
     }
 
-    async fn connect(&self) -> Result<PooledSession> {
-        let client = self.0.endpoint.borrow_as(SessionSettings::READ).await?;
-        if let Some((snapshot, _)) = &self.0.snapshot {
-            let begin = format!(
-                "begin isolation level repeatable read read only; set transaction snapshot '{snapshot}'"
-            );
-            // If this fails, the session that held the snapshot is gone, and the snapshot with it.
-            client.batch_execute(&begin).await.map_err(|error| {
-                Error::transient("cannot read from a snapshot: the server no longer has it")
-                    .because(translate(&error, "use an exported snapshot"))
-            })?;
+    async fn borrow(&self) -> Result<PooledSession> {
+        let endpoint = &self.0.endpoint;
+        let Some((snapshot, _)) = &self.0.snapshot else {
+            return endpoint.borrow_as(SessionSettings::READ).await;
+        };
+        if let Some(session) = endpoint.pool().take_in(snapshot) {
+            return Ok(session);
         }
-        Ok(client)
+
+        let mut session = endpoint.borrow_as(SessionSettings::READ).await?;
+        let begin = format!(
+            "begin isolation level repeatable read read only; set transaction snapshot '{}'",
+            snapshot.as_str()
+        );
+        // If this fails, the session that held the snapshot is gone, and the snapshot with it.
+        session.batch_execute(&begin).await.map_err(|error| {
+            Error::transient("cannot read from a snapshot: the server no longer has it")
+                .because(translate(&error, "use an exported snapshot"))
+        })?;
+        session.snapshot = Some(snapshot.clone());
+        Ok(session)
     }
 }
 
@@ -139,10 +135,8 @@ impl Drop for SnapshotSession {
             return;
         };
         if !self.busy {
-            match (self.is_reusable, self.sessions.is_frozen()) {
-                (true, true) => self.sessions.0.idle.lock().push(member),
-                (true, false) => member.give_back(),
-                (false, _) => {}
+            if self.is_reusable {
+                member.give_back();
             }
             return;
         }

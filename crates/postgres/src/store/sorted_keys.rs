@@ -52,7 +52,7 @@ impl SortedKeyRun {
         after: &[u8],
     ) -> Result<Self> {
         let keys = plan.keys(bounds, after)?;
-        // The run has a pool of its own with one session, which no other reader can take.
+        // The run has one session of its own, which no other reader can take.
         let mut lease = SnapshotSessions::new(endpoint, 1, None).take().await?;
         lease.is_reusable = false;
         lease.busy();

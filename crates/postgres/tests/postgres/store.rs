@@ -969,6 +969,33 @@ async fn a_scan_that_continues_an_abandoned_one_sees_new_rows() {
 }
 
 #[tokio::test]
+async fn a_session_in_a_snapshot_serves_only_that_snapshot() {
+    let server = postgres::primary();
+    let database = server.database("one_pool");
+    server.psql(
+        &database,
+        "create table t (id int primary key); insert into t values (1)",
+    );
+    let store = raw_source(server, &database, &["public.t"]);
+
+    let older = store.frozen().await.unwrap().unwrap();
+    assert_eq!(all(older.as_ref(), 1, 1000).await.len(), 1);
+
+    server.psql(&database, "insert into t values (2)");
+    let newer = store.frozen().await.unwrap().unwrap();
+    assert_eq!(all(newer.as_ref(), 1, 1000).await.len(), 2);
+
+    server.psql(&database, "insert into t values (3)");
+    assert_eq!(all(older.as_ref(), 1, 1000).await.len(), 1);
+    assert_eq!(all(&store, 1, 1000).await.len(), 3);
+    assert_eq!(all(older.as_ref(), 1, 1000).await.len(), 1);
+
+    drop(older);
+    assert_eq!(all(&store, 1, 1000).await.len(), 3);
+    assert_eq!(all(newer.as_ref(), 1, 1000).await.len(), 2);
+}
+
+#[tokio::test]
 #[ignore = "make test-long"]
 async fn a_frozen_store_shows_one_snapshot_and_others_the_present() {
     let server = postgres::primary();
