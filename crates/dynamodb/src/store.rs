@@ -39,13 +39,25 @@ const DIGITS: usize = 16;
 /// Reads the items of one table.
 pub struct DynamoStore {
     reader: TableReader,
-    /// The description of a table in Teleport's layout, which is always the same.
-    teleport: Arc<SourceTable>,
+    described: Mutex<LastDescription>,
+}
+
+/// What a store remembers of its table.
+#[derive(Default)]
+struct LastDescription {
     /// The table as it was last described. A change of capacity alone does not replace the description, because auto
     /// scaling changes the capacity all the time.
-    described: Mutex<Option<Arc<SourceTable>>>,
+    table: Option<Arc<SourceTable>>,
     /// When a destination in Teleport's layout was last described.
-    seen: Mutex<Option<Instant>>,
+    seen: Option<Instant>,
+}
+
+impl LastDescription {
+    /// Returns the table, if it was seen within [`JUST_SEEN`].
+    fn just_seen(&self) -> Option<Arc<SourceTable>> {
+        self.seen.filter(|at| at.elapsed() < JUST_SEEN)?;
+        self.table.clone()
+    }
 }
 
 impl DynamoStore {
@@ -53,9 +65,7 @@ impl DynamoStore {
     pub fn new(access: &TableClient) -> Self {
         Self {
             reader: TableReader::new(access),
-            teleport: Arc::default(),
             described: Mutex::default(),
-            seen: Mutex::default(),
         }
     }
 
@@ -66,16 +76,17 @@ impl DynamoStore {
     /// Returns the table, if it exists. Requests only its description.
     async fn table(&self) -> Result<Option<Arc<SourceTable>>> {
         let access = &self.reader.access;
-        *self.seen.lock() = None;
+        self.described.lock().seen = None;
         let Some(found) = describe_table::by_role(access).await? else {
             return Ok(None);
         };
         match self.layout() {
             DataLayout::Cluster => {
                 refuse_unless_teleport(access.table(), &found)?;
-                *self.described.lock() = Some(Arc::clone(&self.teleport));
-                *self.seen.lock() = (access.options().role == DynamoRole::Sink).then(Instant::now);
-                Ok(Some(Arc::clone(&self.teleport)))
+                let mut described = self.described.lock();
+                described.seen = (access.options().role == DynamoRole::Sink).then(Instant::now);
+                // The description of a table in Teleport's layout is always the same.
+                Ok(Some(Arc::clone(described.table.get_or_insert_default())))
             }
             DataLayout::Raw => {
                 let expiry = describe_table::expiry(access).await?;
@@ -90,7 +101,7 @@ impl DynamoStore {
 
     fn described(&self, shape: &DynamoTableShape) -> Result<Arc<SourceTable>> {
         let mut described = self.described.lock();
-        if let Some(table) = &*described
+        if let Some(table) = &described.table
             && DynamoTableShape::decode(&table.shape)?.equals_ignoring_capacity(shape)
         {
             return Ok(Arc::clone(table));
@@ -99,16 +110,15 @@ impl DynamoStore {
             name: String::new(),
             shape: shape.encode()?,
         });
-        *described = Some(Arc::clone(&table));
+        described.table = Some(Arc::clone(&table));
         Ok(table)
     }
 
     async fn cut(&self, count: usize) -> Result<Vec<ScanRange>> {
-        let is_just_seen = self.seen.lock().is_some_and(|at| at.elapsed() < JUST_SEEN);
-        let table = if is_just_seen {
-            Some(Arc::clone(&self.teleport))
-        } else {
-            self.table().await?
+        let just_seen = self.described.lock().just_seen();
+        let table = match just_seen {
+            Some(table) => Some(table),
+            None => self.table().await?,
         };
         let Some(table) = table else {
             return Ok(Vec::new());
@@ -335,7 +345,7 @@ impl RowStore for DynamoStore {
                 DataLayout::Raw => segment_of(name).is_some(),
             };
             // Teleport's layout never changes, and its readers ask for a dozen ranges in a row.
-            let described = self.described.lock().clone();
+            let described = self.described.lock().table.clone();
             let table = match (self.layout(), described) {
                 (DataLayout::Cluster, Some(table)) => Some(table),
                 _ => self.table().await?,
