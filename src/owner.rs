@@ -8,6 +8,7 @@
 
 use std::fs::{File, TryLockError};
 use std::io::{Read as _, Seek as _, Write as _};
+use std::time::{Duration, Instant};
 
 use driftless_core::error::{Error, Result};
 use driftless_core::model::OwnerId;
@@ -16,6 +17,9 @@ use rustix::io::Errno;
 use uuid::Uuid;
 
 use crate::state_dir::{StateDir, unusable};
+
+/// How often to poll a lock.
+const POLL: Duration = Duration::from_millis(50);
 
 /// The right to act as the owner of a pipeline. It ends when this value is dropped.
 #[derive(Debug)]
@@ -69,6 +73,24 @@ pub(crate) fn acquire(local: &StateDir) -> Result<Option<PipelineOwnership>> {
         owner: named(id),
         _lock: lock,
     }))
+}
+
+/// Repeats an `attempt` to take a lock until it has a result, for at most `patience`.
+///
+/// # Errors
+/// Those of `attempt`.
+pub(crate) async fn poll_lock<T>(
+    patience: Duration,
+    attempt: impl Fn() -> Result<Option<T>>,
+) -> Result<Option<T>> {
+    let begun = Instant::now();
+    loop {
+        let result = attempt()?;
+        if result.is_some() || begun.elapsed() >= patience {
+            return Ok(result);
+        }
+        tokio::time::sleep(POLL).await;
+    }
 }
 
 /// Fails if [`acquire`] would. Creates and locks nothing.

@@ -9,14 +9,13 @@
 
 use std::collections::BTreeSet;
 use std::fs::{File, TryLockError};
-use std::time::{Duration, Instant};
 
 use driftless_core::error::{Error, Result};
 use driftless_core::telemetry::waits::waiting;
 use driftless_core::timing::PeerTimeouts;
 
 use crate::config::Config;
-use crate::owner::{self, PipelineOwnership};
+use crate::owner::{self, PipelineOwnership, poll_lock};
 use crate::pipeline::source_readers;
 use crate::state_dir::{StateDir, unusable};
 
@@ -24,9 +23,6 @@ const COMMAND: &str = "command";
 const TERM: &str = "term";
 
 const MAKE_WAY: &str = "the running process to finish its writes";
-
-/// How often to poll a lock.
-const POLL: Duration = Duration::from_millis(50);
 
 /// Keeps the controller of this machine from some clusters, until it is dropped.
 pub(crate) struct CommandLock {
@@ -58,7 +54,7 @@ impl CommandLock {
             files.push(
                 waiting(
                     "another command to end",
-                    poll(limits, || try_lock(folder, COMMAND)),
+                    poll_lock(limits.progress, || try_lock(folder, COMMAND)),
                 )
                 .await?
                 .ok_or_else(busy)?,
@@ -66,11 +62,14 @@ impl CommandLock {
         }
 
         for folder in &folders {
-            waiting(MAKE_WAY, poll(limits, || try_lock(folder, TERM)))
-                .await?
-                .ok_or_else(|| stuck(folder))?;
+            waiting(
+                MAKE_WAY,
+                poll_lock(limits.progress, || try_lock(folder, TERM)),
+            )
+            .await?
+            .ok_or_else(|| stuck(folder))?;
             drop(own(folder, limits).await?);
-            let closed = poll(limits, || Ok(folder.lock_journals().ok())).await?;
+            let closed = poll_lock(limits.progress, || Ok(folder.lock_journals().ok())).await?;
             closed.ok_or_else(|| {
                 let folder = folder.dir().display();
                 Error::config(format!(
@@ -108,7 +107,7 @@ pub(super) fn is_held(folder: &StateDir) -> bool {
 /// # Errors
 /// Transient, if that does not happen.
 pub(crate) async fn own(folder: &StateDir, limits: &PeerTimeouts) -> Result<PipelineOwnership> {
-    let acquired = poll(limits, || owner::acquire(folder));
+    let acquired = poll_lock(limits.progress, || owner::acquire(folder));
     waiting(MAKE_WAY, acquired)
         .await?
         .ok_or_else(|| stuck(folder))
@@ -127,20 +126,5 @@ fn try_lock(folder: &StateDir, name: &str) -> Result<Option<File>> {
         Ok(()) => Ok(Some(file)),
         Err(TryLockError::WouldBlock) => Ok(None),
         Err(TryLockError::Error(error)) => Err(unusable("lock", &folder.file(name), error)),
-    }
-}
-
-/// Repeats `attempt` until it has a result, for at most `PeerTimeouts::progress`.
-async fn poll<T>(
-    limits: &PeerTimeouts,
-    attempt: impl Fn() -> Result<Option<T>>,
-) -> Result<Option<T>> {
-    let begun = Instant::now();
-    loop {
-        let result = attempt()?;
-        if result.is_some() || begun.elapsed() >= limits.progress {
-            return Ok(result);
-        }
-        tokio::time::sleep(POLL).await;
     }
 }

@@ -63,16 +63,10 @@ impl ScratchFolder {
 
     /// Like [`ScratchFolder::new`], but outlasts a `run` that is just removing what a killed command has left.
     pub(crate) async fn after_cleanup(pipeline: &StateDir, name: &str) -> Result<Option<Self>> {
-        /// LIMIT: attempts, three seconds in all.
-        const ATTEMPTS: u32 = 30;
+        /// LIMIT: how long that removal may take.
+        const PATIENCE: Duration = Duration::from_secs(3);
 
-        for _ in 0..ATTEMPTS {
-            if let Some(folder) = Self::new(pipeline, name)? {
-                return Ok(Some(folder));
-            }
-            tokio::time::sleep(Duration::from_millis(100)).await;
-        }
-        Ok(None)
+        owner::poll_lock(PATIENCE, || Self::new(pipeline, name)).await
     }
 
     /// Returns the settings of the backend in the folder.
