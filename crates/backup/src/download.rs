@@ -186,11 +186,7 @@ impl<'r> BackupLogSearch<'r> {
 
     /// Returns a snapshot that was begun after the last entry that is left. It proves that the log was longer.
     pub(crate) async fn orphan(&self) -> Result<Option<&str>> {
-        let is_needed = |last: &&LogEntryManifest| {
-            self.window
-                .until
-                .is_none_or(|until| last.complete < Some(until))
-        };
+        let is_needed = |last: &&LogEntryManifest| self.window.ends_after(last);
         let Some(last) = self.catalog.entries.values().next_back().filter(is_needed) else {
             return Ok(None);
         };
@@ -257,10 +253,7 @@ impl<'r> BackupLogSearch<'r> {
     /// Ends the window with `entry`, if enough is read for one part.
     fn cut_if_long(&mut self, entry: &LogEntryManifest) {
         let is_within = entry.complete > self.window.since
-            && self
-                .window
-                .until
-                .is_none_or(|until| entry.complete < Some(until))
+            && self.window.ends_after(entry)
             && self
                 .catalog
                 .timeline
@@ -278,11 +271,7 @@ impl<'r> BackupLogSearch<'r> {
     /// Returns the plan for the whole window, or an error that names what the backup does prove.
     async fn plan(&self) -> Result<DownloadPlan<'_>> {
         let last = self.catalog.entries.values().next_back();
-        let is_end_needed = last.is_some_and(|last| {
-            self.window
-                .until
-                .is_none_or(|until| last.complete < Some(until))
-        });
+        let is_end_needed = last.is_some_and(|last| self.window.ends_after(last));
         let is_end_unreadable = self
             .unreadable
             .iter()

@@ -24,6 +24,11 @@ impl RestoreWindow {
             until: Some(time),
         }
     }
+
+    /// Whether it needs more than the log has up to `entry`.
+    pub(crate) fn ends_after(self, entry: &LogEntryManifest) -> bool {
+        self.until.is_none_or(|until| entry.complete < Some(until))
+    }
 }
 
 /// The authentic entries of a part of the log.
@@ -82,10 +87,7 @@ impl BackupLogCatalog {
             .entries
             .values()
             .any(|one| one.series == best.last.series && one.index > best.last.index);
-        let falls_short = (is_cut
-            && window
-                .until
-                .is_none_or(|until| best.last.complete < Some(until)))
+        let falls_short = (is_cut && window.ends_after(best.last))
             || self.within(window).any(|(entry, _)| reach(entry) > reached);
         Some(DownloadPlan {
             falls_short,
