@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use driftless_core::endpoint::CAPTURE_SILENCE;
 use driftless_core::error::{Error, ErrorKind, Result};
 use driftless_core::model::{
     Checkpoint, CheckpointEntry, LaneRecord, PartitionId, PipelineId, PipelineRecord, Position,
@@ -20,10 +21,6 @@ use serde::{Deserialize, Serialize};
 pub(crate) const STATE: &str = "state";
 /// The key prefix of a record that describes a table. The table's id follows the prefix.
 pub(crate) const TABLE: &str = "table/";
-
-/// LIMIT: driftless counts the age of [`CaptureState::complete`] as lag only above this many microseconds. The margin
-/// keeps clock skew between machines from appearing as lag. A running capture updates `complete` every three seconds.
-const MAX_SILENCE: UnixMicros = 10_000_000;
 
 /// Identifies a table together with the layout of its bodies. Teleport's items have the id 0.
 pub(crate) type TableId = u64;
@@ -188,7 +185,7 @@ impl CaptureState {
         let silence = self
             .complete
             .map(|complete| now.saturating_sub(complete))
-            .filter(|age| *age > MAX_SILENCE);
+            .filter(|age| *age > CAPTURE_SILENCE);
         Duration::from_micros(silence.unwrap_or(0).unsigned_abs())
             .max(Duration::from_millis(self.lag_ms))
     }

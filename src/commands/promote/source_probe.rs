@@ -1,7 +1,8 @@
 //! Finds out which state a source is in: healthy, silent, still written, or no longer the cluster. Only reads.
 
+use driftless_core::endpoint::CAPTURE_SILENCE;
 use driftless_core::error::{ErrorKind, Result};
-use driftless_core::model::{UnixMicros, time};
+use driftless_core::model::time;
 use driftless_core::timing::wall_clock;
 use driftless_engine::admission::{Overrides, WriteRefusal, admit};
 use futures_util::future::try_join_all;
@@ -12,9 +13,6 @@ use crate::config::{Config, PipelineConfig};
 use crate::pipeline::open_pipeline::OpenPipeline;
 use crate::pipeline::probe;
 use crate::pipeline::source_health::harm;
-
-/// LIMIT: microseconds without news after which a topic's capture counts as gone. It sends some every three seconds.
-const CAPTURE_SILENCE: UnixMicros = 10_000_000;
 
 /// The state of a source, with the evidence.
 #[derive(Default)]

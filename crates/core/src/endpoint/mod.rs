@@ -28,7 +28,7 @@ pub use self::scratch_store::{SCRATCH_PREFIX, ScratchSpace, ScratchStore};
 pub use self::settings::{
     EndpointSettings, PipelineOptions, PipelineSide, SourceManagement, SourceTraits, settings_of,
 };
-pub use self::topic::{TopicReader, TopicWriter};
+pub use self::topic::{CAPTURE_SILENCE, TopicReader, TopicWriter};
 use crate::control_record::ControlStore;
 use crate::error::Result;
 use crate::model::SourceTable;

@@ -11,6 +11,10 @@ use crate::error::Result;
 use crate::model::{PartitionAssignment, UnixMicros};
 use crate::store::RowStore;
 
+/// LIMIT: microseconds without news after which a topic's capture counts as gone. It sends some every three seconds. The
+/// margin keeps clock skew between machines from appearing as lag.
+pub const CAPTURE_SILENCE: UnixMicros = 10_000_000;
+
 /// A destination that is a topic.
 pub trait TopicWriter: Send + Sync {
     /// Publishes two values with the next commit. `lag` is the pipeline's lag. `complete` is
