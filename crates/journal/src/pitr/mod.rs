@@ -38,6 +38,7 @@ use self::replay_stream::PastTail;
 pub use self::snapshot_store::{EmptyStore, SnapshotStore};
 use self::span_reader::SpanReader;
 pub use self::span_reader::{SpanSummary, survey};
+use crate::relay::blocking;
 use crate::{JournalDisk, JournalKeyring};
 
 /// How fast the past is replayed.
@@ -171,10 +172,8 @@ impl Source for ReplaySource {
             let from = from.tail();
             let own = from.clone();
             let fill = pool.batch_bytes();
-            let opened =
-                tokio::task::spawn_blocking(move || SpanReader::open(&span, own, fill)).await;
-            let opened =
-                opened.map_err(|_| Error::bug("cannot open the journal: the task has panicked"))?;
+            let open = move || Ok(SpanReader::open(&span, own, fill));
+            let opened = blocking("open the journal", open).await?;
             let span_reader = opened.map_err(|error| self.0.record_error(error))?;
             // ORDERING: Relaxed, see `head`.
             self.0.polled.store(false, Ordering::Relaxed);

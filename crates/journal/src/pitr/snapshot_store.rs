@@ -14,6 +14,7 @@ use parking_lot::Mutex;
 
 use super::span_reader::add_tables;
 use crate::reader::{JournalReader, ReadOutcome};
+use crate::relay::blocking;
 use crate::{JournalDisk, JournalKeyring, JournalSnapshot};
 
 /// The name of the store's only range, which covers all tables.
@@ -220,13 +221,9 @@ impl RowStore for SnapshotStore {
     ) -> BoxedFuture<'a, ChangeBatch> {
         let pages = self.clone();
         let after = after.clone();
-        Box::pin(async move {
-            let read =
-                tokio::task::spawn_blocking(move || pages.fill(&after, batch, fill_bytes)).await;
-            read.map_err(|_| {
-                Error::bug("cannot read a snapshot of the journal: the reader has panicked")
-            })?
-        })
+        Box::pin(blocking("read a snapshot of the journal", move || {
+            pages.fill(&after, batch, fill_bytes)
+        }))
     }
 
     fn get<'a>(
