@@ -11,7 +11,9 @@ use jiff::{SignedDuration, Timestamp};
 use crate::support::backup::{BackupFixture, REPLICA, ROLE, sh, until_shipped};
 use crate::support::brake::{held, side, user};
 use crate::support::cluster::cluster_items;
-use crate::support::output::{advised_time, assert_says, follow_advice, receipt, remedy_of};
+use crate::support::output::{
+    advised_time, assert_says, follow_advice, receipt, remedy_of, result_of_remedy, type_command,
+};
 use crate::support::route_side::RouteSide;
 
 fn purge_users(case: &BackupFixture) {
@@ -239,9 +241,8 @@ fn a_receipt_does_not_claim_the_state_of_the_time_at_which_the_damage_was_read()
     site.until("it holds", PATIENCE, |status| status["state"] == "held");
 
     let refused = site.run("promote", &["--at", &until_shipped(site), "--json"]);
-    let remedy = remedy_of(&refused, 0);
-    let options: Vec<_> = remedy.split(' ').skip(2).collect();
-    let receipt = site.done("promote", &options);
+    assert!(remedy_of(&refused, 0).starts_with("driftless promote"));
+    let receipt = result_of_remedy(site, &refused, 0);
 
     assert!(receipt["at"].is_null(), "{receipt}");
     let complete: Timestamp = receipt["last_change"].as_str().unwrap().parse().unwrap();
@@ -384,10 +385,9 @@ fn promote_names_the_ways_on_if_the_promoted_side_is_lost_before_a_failback() {
         let failed = site.run("promote", &["--source-lost", "--json"]);
         assert_says(&failed, 1, &["has no replica"]);
         let command = remedy_of(&failed, remedy);
-        let mut words: Vec<_> = command.split(' ').collect();
-        words.extend(keeps_changes.then_some("--identity=identity"));
+        let more = keeps_changes.then_some("--identity=identity");
 
-        let done = site.run(words[1], &words[2..]);
+        let done = type_command(site, &command, more.as_slice());
         assert_says(&done, 0, &[]);
         assert_eq!(done.stdout.contains("this abandons"), !keeps_changes);
         assert_eq!(

@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 
 use crate::support::auth_server::{new_cluster, teleport};
 use crate::support::cluster::{cluster_items, heartbeat, item};
-use crate::support::output::assert_says;
+use crate::support::output::{assert_says, type_command};
 
 /// The part of a webhook's address that must stay secret.
 const TOKEN: &str = "T0KEN-OF-THE-WEBHOOK";
@@ -190,15 +190,9 @@ impl MonitoredSite {
     /// Runs the command that the text of `notice` gives for `purpose`.
     fn follow(&self, notice: &Value, purpose: &str, more: &[&str]) {
         let text = notice["text"].as_str().unwrap();
-        let (_, rest) = text
-            .split_once(&format!("{purpose}: `driftless "))
-            .expect(text);
-        let words: Vec<_> = rest.split('`').next().unwrap().split(' ').collect();
-        assert_says(
-            &self.site.run(words[0], &[&words[1..], more].concat()),
-            0,
-            &[],
-        );
+        let (_, rest) = text.split_once(&format!("{purpose}: `")).expect(text);
+        let line = rest.split('`').next().unwrap();
+        assert_says(&type_command(&self.site, line, more), 0, &[]);
     }
 
     fn wait_for_heartbeat(&self) {

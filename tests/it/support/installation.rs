@@ -10,7 +10,6 @@ use driftless_testkit::until::{PATIENCE, until};
 use serde_json::json;
 
 use crate::support::cluster::{cluster_items, item};
-use crate::support::output::{assert_says, remedy_of};
 
 pub const ROLES: usize = 12;
 
@@ -165,16 +164,6 @@ pub fn replace_folder(from: &Path, to: &Path) {
             .unwrap()
             .success()
     );
-}
-
-/// Runs a command that must be refused with `why`, and then its remedy number `index`.
-pub fn follow_advice(pod: &TestSite, command: &[&str], why: &str, index: usize) {
-    let refused = pod.run(command[0], &[&command[1..], &["--json"]].concat());
-    assert_says(&refused, 2, &[why]);
-
-    let remedy = remedy_of(&refused, index);
-    let words: Vec<_> = remedy.split(' ').collect();
-    pod.done(words[1], &words[2..]);
 }
 
 /// Waits until the `running` process says that its primary has no replica, and then stops it.

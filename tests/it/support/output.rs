@@ -15,13 +15,37 @@ pub fn advised(refused: &CommandOutput) -> impl Iterator<Item = &str> {
 #[track_caller]
 pub fn follow_advice(site: &TestSite, refused: &CommandOutput, more: &[&str]) -> CommandOutput {
     assert_eq!(refused.code, Some(2), "{}", refused.stderr);
-    let line = advised(refused).find_map(|command| command.strip_prefix("driftless "));
+    let line = advised(refused).find(|command| command.starts_with("driftless "));
 
     // `TestSite::run` names the file.
     let line = line.expect(&refused.stderr).split(" -c ").next().unwrap();
-    let line = line.replace("FILE", "identity");
-    let words: Vec<_> = line.split(' ').collect();
-    site.run(words[0], &[&words[1..], more].concat())
+    type_command(site, &line.replace("FILE", "identity"), more)
+}
+
+/// Runs a command that must be refused with `why`, and then its remedy number `index`.
+#[track_caller]
+pub fn follow_remedy(site: &TestSite, command: &[&str], why: &str, index: usize) {
+    let refused = site.run(command[0], &[&command[1..], &["--json"]].concat());
+    assert_says(&refused, 2, &[why]);
+
+    result_of_remedy(site, &refused, index);
+}
+
+/// Types the remedy number `index` of a command that has `failed` with `--json`. Returns its result, and fails unless
+/// it succeeds.
+#[track_caller]
+pub fn result_of_remedy(site: &TestSite, failed: &CommandOutput, index: usize) -> Value {
+    let done = type_command(site, &remedy_of(failed, index), &["--json"]);
+    assert_says(&done, 0, &[]);
+    done.json()
+}
+
+/// Types a `line` that the program has printed, such as `driftless resume`, with `more` options.
+#[track_caller]
+pub fn type_command(site: &TestSite, line: &str, more: &[&str]) -> CommandOutput {
+    let words: Vec<_> = line.split_whitespace().collect();
+    assert_eq!(words[0], "driftless", "{line}");
+    site.run(words[1], &[&words[2..], more].concat())
 }
 
 /// Returns the remedy number `index` of a command that has `failed` with `--json`.

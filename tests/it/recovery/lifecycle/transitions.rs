@@ -15,10 +15,10 @@ use crate::support::brake::held;
 use crate::support::cluster::{heartbeat, item};
 use crate::support::history::proven_now;
 use crate::support::installation::{
-    IN_PLACE, Installation, ROLES, audit_logs, follow_advice, gate, has, moment,
-    outlives_promotion, put, replace_folder, replicates, role, roles,
+    IN_PLACE, Installation, ROLES, audit_logs, gate, has, moment, outlives_promotion, put,
+    replace_folder, replicates, role, roles,
 };
-use crate::support::output::assert_says;
+use crate::support::output::{assert_says, follow_remedy};
 
 #[test]
 fn one_process_follows_the_cluster_there_and_back() {
@@ -222,11 +222,11 @@ fn a_time_after_the_disaster_is_refused_and_so_is_a_second_one() {
     all.delete_roles();
     held(pod);
 
-    follow_advice(pod, &["promote", "--at", &moment()], "is too late", 0);
+    follow_remedy(pod, &["promote", "--at", &moment()], "is too late", 0);
     assert_eq!((roles(b), has(b, "/unwanted")), (ROLES, true));
 
     b.put(&item("/locks/newer", &json!({"kind": "lock"})));
-    follow_advice(
+    follow_remedy(
         pod,
         &["promote", "--at", &earlier],
         "live backend already",
@@ -252,7 +252,7 @@ fn a_disaster_that_only_the_journal_has_is_refused_too() {
     let at = proven_now(pod);
     assert!(capturing.stop(PATIENCE).success());
 
-    follow_advice(pod, &["promote", "--at", &at], "is too late", 1);
+    follow_remedy(pod, &["promote", "--at", &at], "is too late", 1);
     assert_eq!(roles(b), 0, "the operator has accepted it");
 }
 
@@ -283,7 +283,7 @@ fn a_disaster_that_only_a_snapshot_of_the_backup_has_is_refused_too() {
             pod.done("promote", &[&promote[1..], &["--accept-held"]].concat());
             assert_eq!(roles(b), 0);
         } else {
-            follow_advice(pod, &promote, "is too late", 0);
+            follow_remedy(pod, &promote, "is too late", 0);
             assert_eq!(roles(b), ROLES);
         }
     }
@@ -374,7 +374,7 @@ fn failback_does_not_put_an_older_dump_over_the_newer_side() {
         // This writes the lost record again, and the site itself then tells a new machine.
         outlives_promotion(pod, pod.start("run", &[]));
         let new_pod = all.new_pod();
-        follow_advice(&new_pod, &["failback"], "may be newer", remedy);
+        follow_remedy(&new_pod, &["failback"], "may be newer", remedy);
         new_pod.done("failback", &[]);
 
         assert_eq!(has(a, "/locks/late"), keeps_lock);
@@ -410,7 +410,7 @@ fn an_older_dump_becomes_the_backup_only_once_it_is_accepted() {
         &["older dump", "--identity"],
     );
 
-    follow_advice(pod, &["backup"], "may be newer", 2);
+    follow_remedy(pod, &["backup"], "may be newer", 2);
     pod.done("backup", &[]);
     new_pod.wait("a restore goes on to the end", PATIENCE, || {
         all.backup_has("/after-dump")
@@ -524,7 +524,7 @@ fn a_killed_restore_in_place_harms_no_replica_and_is_finished() {
     );
     let restore = pod.command("restore", &["--to", "src", "--force", "--servers-stopped"]);
     pod.spawn_until(restore, "restore-recorded", 1).kill();
-    follow_advice(pod, &["failback"], "is not finished", 0);
+    follow_remedy(pod, &["failback"], "is not finished", 0);
     assert_eq!((roles(a), gate(pod)), (ROLES, Some(1)));
     assert_same(&kept, &b.dump(now_us()));
 
@@ -557,7 +557,7 @@ fn in_a_split_brain_nothing_is_overwritten_until_the_operator_chooses() {
         2,
         &["split brain"],
     );
-    follow_advice(pod, &["promote"], "split brain", 1);
+    follow_remedy(pod, &["promote"], "split brain", 1);
     assert!(has(a, "/on-a") && has(b, "/on-b"));
 
     pod.done("failback", &[]);
@@ -787,7 +787,7 @@ fn failback_does_not_spread_damage_to_the_new_primary() {
     });
 
     assert_says(&all.new_pod().run("failback", &[]), 2, &["12 of 12"]);
-    follow_advice(pod, &["failback"], "looks damaged", 0);
+    follow_remedy(pod, &["failback"], "looks damaged", 0);
     pod.done("failback", &[]);
     assert_eq!((roles(a), has(a, "/since")), (ROLES, true));
 }
@@ -916,7 +916,7 @@ fn consent_to_a_failback_ends_the_hold_of_the_backup() {
     });
     assert!(!all.backup_has("/later"));
 
-    follow_advice(pod, &["failback"], "looks damaged", 2);
+    follow_remedy(pod, &["failback"], "looks damaged", 2);
     pod.wait("it is accepted", PATIENCE, || all.backup_has("/later"));
 }
 

@@ -4,6 +4,7 @@ use driftless_testkit::program::RunningProgram;
 use driftless_testkit::until::PATIENCE;
 
 use crate::support::brake::{BrakeFixture, LOCK, held, user};
+use crate::support::output::type_command;
 use crate::support::route_side::RouteSide;
 
 fn assert_follows(case: &BrakeFixture) {
@@ -71,9 +72,8 @@ fn a_hold_for_the_last_role_names_all_and_offers_the_undo_first() {
         .split(['`', '|'])
         .nth(1)
         .unwrap();
-    let words: Vec<_> = advice.split_whitespace().collect();
     assert_eq!(
-        case.site.run(words[1], &words[2..]).stdout,
+        type_command(&case.site, advice, &[]).stdout,
         "{}\n".repeat(3)
     );
 
