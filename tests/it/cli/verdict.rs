@@ -375,7 +375,7 @@ fn a_failed_drill_is_told_until_one_passes() {
     let _running = watched.protect(&source, "");
 
     let broken = watched.site.run("drill", &["--teleport", "/bin/false"]);
-    assert_eq!(broken.code, Some(1), "{}{}", broken.stdout, broken.stderr);
+    assert_says(&broken, 1, &[]);
     let failed = watched.agree("degraded", Some("drill_failed"));
 
     let working = ["--teleport", &teleport().display().to_string()];

@@ -13,13 +13,15 @@ use driftless_testkit::teleport::PG_SCHEMA;
 use driftless_testkit::until::PATIENCE;
 use serde_json::{Value, json};
 
+use crate::support::output::assert_says;
+
 fn parse(text: &str) -> Result<Config, String> {
     config::parse("clone.yaml", text, &ProcessEnvironment).map_err(|error| error.to_string())
 }
 
 fn assert_checked(site: &TestSite) {
     let found = site.run("check", &["-v"]);
-    assert_eq!(found.code, Some(0), "{}{}", found.stdout, found.stderr);
+    assert_says(&found, 0, &[]);
 }
 
 #[test]

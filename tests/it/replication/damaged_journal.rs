@@ -23,6 +23,7 @@ use crate::support::destination_observer::{DestinationObserver, TornCommit};
 use crate::support::journal_corruption::{
     CorruptionKind, CorruptionRng, ExpectedLoss, JournalCorruptor,
 };
+use crate::support::output::assert_says;
 use crate::support::route_side::{ClusterWorkload, RouteSide, until_same};
 
 /// Logged when the end of the journal is not what was durable.
@@ -147,13 +148,7 @@ fn route(name: &str, folder: &Path, source: RouteSide, journal: &str, number: u6
     let written = writer.finish() - before;
     until_same(&case.source, &case.sinks, PATIENCE);
     let verified = case.site.run("verify", &["--json"]);
-    assert_eq!(
-        verified.code,
-        Some(0),
-        "{}{}",
-        verified.stdout,
-        verified.stderr
-    );
+    assert_says(&verified, 0, &[]);
     assert!(program.unwrap().stop(PATIENCE).success());
     let mut caught = Vec::new();
     let mut halves = 0;

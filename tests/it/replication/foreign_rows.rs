@@ -7,6 +7,8 @@ use driftless_testkit::until::PATIENCE;
 use driftless_testkit::{boto, postgres};
 use serde_json::json;
 
+use crate::support::output::assert_says;
+
 const ROWS: &str = "select string_agg(id || v, ',' order by id) from t";
 
 /// A database that holds these rows in table `t`.
@@ -33,13 +35,7 @@ fn yaml(source: &PgDb, sink: &PgDb) -> String {
 }
 
 fn assert_refused(refused: &CommandOutput, why: &str) {
-    assert_eq!(
-        refused.code,
-        Some(2),
-        "{}{}",
-        refused.stdout,
-        refused.stderr
-    );
+    assert_says(refused, 2, &[]);
     assert!(
         refused.stderr.contains(why) && refused.stderr.contains("--replace-copy"),
         "{}",

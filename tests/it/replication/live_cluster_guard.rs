@@ -11,6 +11,8 @@ use driftless_testkit::teleport::{
 use driftless_testkit::until::PATIENCE;
 use serde_json::json;
 
+use crate::support::output::assert_says;
+
 fn item(key: &str, value: &[u8], expires: Option<i128>) -> TeleportItem {
     TeleportItem {
         key: key.into(),
@@ -41,13 +43,7 @@ fn user() -> TeleportItem {
 
 /// Fails unless the command was refused because this auth server runs.
 fn assert_refused(refused: &CommandOutput, server: &str) {
-    assert_eq!(
-        refused.code,
-        Some(2),
-        "{}{}",
-        refused.stdout,
-        refused.stderr
-    );
+    assert_says(refused, 2, &[]);
     let names = format!("auth server {server}.example.com ({server}) runs on it");
     assert!(
         refused.stderr.contains(&names) && refused.stderr.contains("start again after"),

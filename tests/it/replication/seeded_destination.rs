@@ -10,6 +10,8 @@ use driftless_testkit::teleport::{PgDb, SqliteDb, TeleportItem, assert_same, ite
 use driftless_testkit::until::PATIENCE;
 use serde_json::{Value, json};
 
+use crate::support::output::assert_says;
+
 /// The differences between a source and an older state of it: changed, missing and additional items.
 struct SeedDrift {
     source: Vec<TeleportItem>,
@@ -113,13 +115,7 @@ fn a_table_restored_by_other_tools_is_completed_and_followed() {
     assert_eq!(site.run("check", &["-v"]).code, Some(1));
     site.configure(&format!("{yaml}snapshot: diff\n"));
     let checked = site.run("check", &["-v"]);
-    assert_eq!(
-        checked.code,
-        Some(0),
-        "{}{}",
-        checked.stdout,
-        checked.stderr
-    );
+    assert_says(&checked, 0, &[]);
     assert!(
         checked.stdout.contains("removes what the source lacks"),
         "{}",

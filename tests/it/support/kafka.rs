@@ -2,7 +2,7 @@
 
 use driftless_testkit::kafka::{self, PATIENCE, name, site, streams, until_applied};
 use driftless_testkit::postgres;
-use driftless_testkit::program::{CommandOutput, RunningProgram, TestSite};
+use driftless_testkit::program::{RunningProgram, TestSite};
 use driftless_testkit::teleport::{
     PgDb, REVISION, SqliteDb, TeleportItem, assert_same, items, now_us,
 };
@@ -91,15 +91,6 @@ impl KafkaFixture {
         let now = now_us();
         assert_same(&self.source.dump(now), &self.sink.dump(now));
     }
-}
-
-pub fn assert_refused(finished: &CommandOutput, code: i32, text: &str) {
-    let said = format!("{}{}", finished.stdout, finished.stderr);
-    assert!(
-        finished.code == Some(code) && said.contains(text),
-        "{:?}: {said}",
-        finished.code
-    );
 }
 
 pub fn gaps(site: &TestSite) -> u64 {

@@ -9,6 +9,8 @@ use driftless_testkit::test_size::{figure, long, pick};
 use driftless_testkit::until::PATIENCE;
 use driftless_testkit::{etcd, postgres};
 
+use crate::support::output::assert_says;
+
 fn count() -> usize {
     pick(if long() { 1_500 } else { 250 }, 50_000)
 }
@@ -247,13 +249,7 @@ fn leaves_out_what_is_too_large(name: &str, dst: &str, holds: &dyn Fn(&str) -> b
     );
     let site = site(name, &source.yaml(), dst);
     let checked = site.run("check", &["-v"]);
-    assert_eq!(
-        checked.code,
-        Some(0),
-        "{}{}",
-        checked.stdout,
-        checked.stderr
-    );
+    assert_says(&checked, 0, &[]);
     assert!(
         checked
             .stdout

@@ -15,6 +15,7 @@ use parking_lot::Mutex;
 use serde_json::Value;
 
 use crate::support::crashes::{KillsByPhase, killed};
+use crate::support::output::assert_says;
 use crate::support::route_side::RouteSide;
 
 const PATIENCE: Duration = Duration::from_secs(300);
@@ -102,7 +103,7 @@ fn route(name: &str, middle: impl FnOnce(&'static DynamoServer) -> RouteSide) {
 
 fn checked(site: &TestSite) {
     let found = site.run("check", &["-v"]);
-    assert_eq!(found.code, Some(0), "{}{}", found.stdout, found.stderr);
+    assert_says(&found, 0, &[]);
 }
 
 /// Changes the destination from outside. `verify` must find the changes, and repair them beside the running process.

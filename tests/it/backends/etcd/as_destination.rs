@@ -10,6 +10,8 @@ use driftless_testkit::test_size::{figure, pick};
 use driftless_testkit::until::{PATIENCE, until};
 use driftless_testkit::{port, postgres};
 
+use crate::support::output::assert_says;
+
 fn count() -> usize {
     pick(2_000, 50_000)
 }
@@ -219,13 +221,7 @@ fn a_backend_is_followed_into_etcd_and_expired_keys_stay_gone() {
     );
     assert!(program.stop(PATIENCE).success(), "{}", site.log());
     let checked = site.run("check", &["-v"]);
-    assert_eq!(
-        checked.code,
-        Some(0),
-        "{}{}",
-        checked.stdout,
-        checked.stderr
-    );
+    assert_says(&checked, 0, &[]);
 }
 
 /// SQLite keeps an expired row until Teleport deletes it. The destination may still have an older row of the same key.

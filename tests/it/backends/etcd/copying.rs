@@ -7,6 +7,8 @@ use driftless_testkit::program::TestSite;
 use driftless_testkit::teleport::{SqliteDb, TeleportItem, items, now_us, uuid};
 use driftless_testkit::test_size::{figure, pick};
 
+use crate::support::output::assert_says;
+
 fn count() -> usize {
     pick(2_000, 50_000)
 }
@@ -93,13 +95,7 @@ fn a_wrong_prefix_and_a_missing_server_are_errors_and_create_nothing() {
         failed.stderr
     );
     let checked = site.run("check", &["-v"]);
-    assert_eq!(
-        checked.code,
-        Some(1),
-        "{}{}",
-        checked.stdout,
-        checked.stderr
-    );
+    assert_says(&checked, 1, &[]);
     assert!(
         format!("{}{}", checked.stdout, checked.stderr).contains("there is no key under"),
         "{}",

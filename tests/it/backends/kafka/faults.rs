@@ -11,7 +11,8 @@ use driftless_testkit::teleport::{SqliteDb, TeleportItem, assert_same, now_us, s
 use driftless_testkit::test_size::figure;
 use serde_json::{Value, json};
 
-use crate::support::kafka::{KafkaFixture, assert_refused, gaps, item};
+use crate::support::kafka::{KafkaFixture, gaps, item};
+use crate::support::output::assert_says;
 
 /// Returns how many partitions the process of `site` applies.
 fn applied_by(site: &TestSite) -> usize {
@@ -134,15 +135,15 @@ fn a_topic_that_has_lost_records_empties_no_copy_and_is_filled_again() {
         streams(&chain.applier).iter().all(waits)
     });
     assert_same(&before, &chain.sink.dump(now_us()));
-    assert_refused(
+    assert_says(
         &chain.capture.run("run", &[]),
         2,
-        "set the policy to `compact`",
+        &["set the policy to `compact`"],
     );
-    assert_refused(
+    assert_says(
         &chain.capture.run("check", &["-v"]),
         1,
-        "set the policy to `compact`",
+        &["set the policy to `compact`"],
     );
 
     broker.configure(&chain.topic, &[("cleanup.policy", "compact")]);
@@ -186,7 +187,7 @@ fn more_partitions_are_refused_and_keys_stay_where_they_are() {
             .all(|record| record.partition < 3)
     );
     for site in [&chain.capture, &chain.applier] {
-        assert_refused(&site.run("check", &["-v"]), 0, warning);
+        assert_says(&site.run("check", &["-v"]), 0, &[warning]);
     }
     assert!(applier.stop(PATIENCE).success() && capture.stop(PATIENCE).success());
 
@@ -199,8 +200,8 @@ fn more_partitions_are_refused_and_keys_stay_where_they_are() {
         "",
     );
     for site in [capture, site("apply", &more, &chain.sink.yaml(), "")] {
-        assert_refused(&site.run("run", &["--takeover"]), 2, refusal);
-        assert_refused(&site.run("check", &["-v"]), 1, refusal);
+        assert_says(&site.run("run", &["--takeover"]), 2, &[refusal]);
+        assert_says(&site.run("check", &["-v"]), 1, &[refusal]);
     }
     figure(
         "kafka-partitions",
@@ -318,10 +319,10 @@ fn a_copied_file_gets_its_own_group_and_records_of_other_programs_are_skipped() 
         &broker.yaml(&taken, ", partitions: 3"),
         "",
     );
-    assert_refused(
+    assert_says(
         &capture.run("clone", &[]),
         2,
-        "another program has written to the topic",
+        &["another program has written to the topic"],
     );
 }
 
@@ -475,10 +476,10 @@ fn no_partition_writes_over_a_live_cluster_and_none_takes_a_copied_heartbeat_for
     let before = chain.sink.dump(now_us());
     chain.change(2);
     chain.capture.until_caught_up(PATIENCE);
-    assert_refused(
+    assert_says(
         &chain.applier.run("run", &[]),
         2,
-        "auth server new runs on it",
+        &["auth server new runs on it"],
     );
     assert_same(&before, &chain.sink.dump(now_us()));
 }

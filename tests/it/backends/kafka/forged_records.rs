@@ -5,7 +5,8 @@ use driftless_testkit::program::{TestSite, get};
 use driftless_testkit::teleport::{PgDb, SqliteDb, assert_same, now_us};
 use driftless_testkit::{port, postgres};
 
-use crate::support::kafka::{KafkaFixture, assert_refused, gaps, item};
+use crate::support::kafka::{KafkaFixture, gaps, item};
+use crate::support::output::assert_says;
 
 const KEY: &str = ", key: planted-kafka-key-000000000000000000000000A";
 const OTHER_KEY: &str = ", key: planted-kafka-key-111111111111111111111111A";
@@ -146,7 +147,7 @@ fn forged_moved_and_replayed_records_are_counted_and_reach_no_replica() {
         chain.change(1);
         chain.until_equal();
         for site in [&chain.capture, &chain.applier] {
-            assert_refused(&site.run("verify", &[]), 0, "");
+            assert_says(&site.run("verify", &[]), 0, &[]);
             assert_eq!(
                 site.run("check", &["-v"])
                     .stdout
@@ -339,8 +340,8 @@ fn a_wrong_or_missing_key_is_refused_and_not_taken_for_an_empty_topic() {
         );
         let applier = site("apply", &side, &chain.sink.yaml(), "");
         for site in [&capture, &applier] {
-            assert_refused(&site.run("check", &["-v"]), 1, "use the `key`");
-            assert_refused(&site.run("verify", &[]), 2, "use the `key`");
+            assert_says(&site.run("check", &["-v"]), 1, &["use the `key`"]);
+            assert_says(&site.run("verify", &[]), 2, &["use the `key`"]);
             let _running = site.start("run", &["--takeover"]);
             site.wait("`run` names the key", PATIENCE, || {
                 site.log().contains("use the `key`")

@@ -13,6 +13,7 @@ use serde_json::json;
 
 use crate::support::history::proven_now;
 use crate::support::kafka::{KafkaFixture, item};
+use crate::support::output::assert_says;
 
 #[test]
 fn a_cluster_goes_through_a_topic_in_debeziums_envelope() {
@@ -37,7 +38,7 @@ fn a_cluster_goes_through_a_topic_in_debeziums_envelope() {
     for site in [&chain.capture, &chain.applier] {
         for verb in ["verify", "check"] {
             let done = site.run(verb, &[]);
-            assert_eq!(done.code, Some(0), "{}{}", done.stdout, done.stderr);
+            assert_says(&done, 0, &[]);
         }
     }
 
