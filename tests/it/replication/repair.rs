@@ -1,14 +1,14 @@
 //! Which differences driftless repairs: with `verify --repair`, beside a running process and without one,
 //! and after a gap.
 
-use std::io::Write as _;
-use std::process::Stdio;
 use std::time::Instant;
 
 use driftless_testkit::postgres;
 use driftless_testkit::program::TestSite;
 use driftless_testkit::teleport::{PgDb, SqliteDb, TeleportItem, assert_same, items, now_us};
 use driftless_testkit::until::PATIENCE;
+
+use crate::support::postgres::OpenSession;
 
 #[test]
 fn a_repair_returns_only_when_it_is_durable() {
@@ -31,14 +31,7 @@ fn a_repair_returns_only_when_it_is_durable() {
     });
 
     // This lock allows reads but blocks writes.
-    let mut holder = sink
-        .psql()
-        .stdin(Stdio::piped())
-        .stdout(Stdio::null())
-        .spawn()
-        .unwrap();
-    let mut input = holder.stdin.take().unwrap();
-    writeln!(input, "begin; lock table kv in share mode;").unwrap();
+    let holder = OpenSession::start(&sink, "begin; lock table kv in share mode");
     let locks =
         "select count(*) from pg_locks where relation = 'kv'::regclass and mode = 'ShareLock'";
     site.wait("a session holds the lock", PATIENCE, || {
@@ -55,7 +48,7 @@ fn a_repair_returns_only_when_it_is_durable() {
             !repair.is_finished(),
             "the repair has returned before its commit"
         );
-        drop(input);
+        holder.end();
         repair.join().unwrap()
     });
     assert_eq!(
@@ -63,7 +56,6 @@ fn a_repair_returns_only_when_it_is_durable() {
         (&true.into(), &1.into()),
         "{verdict}"
     );
-    assert!(holder.wait().unwrap().success());
     assert_same(&source.dump(now_us()), &sink.dump(now_us()));
     assert!(program.stop(PATIENCE).success());
 }

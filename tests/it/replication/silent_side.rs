@@ -1,8 +1,6 @@
 //! One side does not answer. `status` must report how old the standby may be and whether it is complete, and an
 //! operator must be able to stop the program.
 
-use std::io::Write as _;
-use std::process::Stdio;
 use std::time::Instant;
 
 use driftless_testkit::etcd::{FaultProxy, NetworkFault};
@@ -11,6 +9,8 @@ use driftless_testkit::program::{RunningProgram, TestSite};
 use driftless_testkit::teleport::{PgDb, SqliteDb, TeleportItem, assert_same, items, now_us};
 use driftless_testkit::until::PATIENCE;
 use serde_json::{Value, json};
+
+use crate::support::postgres::OpenSession;
 
 /// The limit after which a source counts as silent, in seconds, in the tests of that limit.
 const SILENCE: f64 = 3.0;
@@ -186,14 +186,7 @@ fn status_names_the_session_that_blocks_the_destination() {
     );
     let program = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
-    let mut holder = sink
-        .psql()
-        .stdin(Stdio::piped())
-        .stdout(Stdio::null())
-        .spawn()
-        .unwrap();
-    let mut input = holder.stdin.take().unwrap();
-    writeln!(input, "begin; lock table driftless.lane;").unwrap();
+    let holder = OpenSession::start(&sink, "begin; lock table driftless.lane");
     let held = "select pid from pg_locks where relation = 'driftless.lane'::regclass and mode = 'AccessExclusiveLock' and granted";
     site.wait("the table is locked", PATIENCE, || {
         !sink.run(held).is_empty()
@@ -223,9 +216,7 @@ fn status_names_the_session_that_blocks_the_destination() {
         "{}",
         checked.stdout
     );
-    writeln!(input, "rollback;").unwrap();
-    drop(input);
-    assert!(holder.wait().unwrap().success());
+    holder.end();
     site.until_caught_up(PATIENCE);
     assert!(
         site.log().contains("no longer waiting for the destination"),

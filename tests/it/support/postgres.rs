@@ -1,12 +1,55 @@
 //! Pipelines between two PostgreSQL databases.
 
 use std::io::Write as _;
-use std::process::Command;
+use std::process::{Child, Command, Stdio};
 
 use driftless_testkit::program::TestSite;
 use driftless_testkit::teleport::PgDb;
-use driftless_testkit::until::PATIENCE;
+use driftless_testkit::until::{PATIENCE, until};
 use driftless_testkit::{etcd, postgres};
+
+/// A `psql` that stays connected, and so keeps its locks and its temporary slots.
+pub struct OpenSession(Child);
+
+impl OpenSession {
+    /// Sends `sql`, and returns before it has run.
+    pub fn start(db: &PgDb, sql: &str) -> Self {
+        let mut command = db.psql();
+        command.stdin(Stdio::piped()).stdout(Stdio::null());
+
+        let mut session = Self(command.spawn().unwrap());
+        session.send(sql);
+        session
+    }
+
+    /// Returns once `sql` has run.
+    pub fn after(db: &PgDb, sql: &str) -> Self {
+        let mut session = Self::start(db, sql);
+        let name = format!("done {}", session.0.id());
+        session.send(&format!("set application_name = '{name}'"));
+
+        let is_done =
+            format!("select count(*) from pg_stat_activity where application_name = '{name}'");
+        until("the statement has run", || db.run(&is_done) == "1");
+        session
+    }
+
+    /// Disconnects, which rolls an open transaction back. Fails if a statement has failed.
+    pub fn end(mut self) {
+        assert!(self.0.wait().unwrap().success());
+    }
+
+    fn send(&mut self, sql: &str) {
+        writeln!(self.0.stdin.as_mut().unwrap(), "{sql};").unwrap();
+    }
+}
+
+impl Drop for OpenSession {
+    fn drop(&mut self) {
+        // This closes its input first.
+        drop(self.0.wait());
+    }
+}
 
 pub fn copy_into(from: &PgDb, to: &PgDb) {
     let mut pg_dump = Command::new(postgres::bin_dir().join("pg_dump"));

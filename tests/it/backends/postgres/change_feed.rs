@@ -1,15 +1,12 @@
 //! Without its change feed, Teleport starts and ignores locks. No such replica is called ready, or confirmed.
 
-use std::io::Write as _;
-use std::process::{Child, Stdio};
-
 use driftless_testkit::postgres::{self, PostgresServer};
 use driftless_testkit::program::TestSite;
 use driftless_testkit::teleport::{PgDb, SqliteDb};
-use driftless_testkit::until::until;
 
 use crate::support::cluster::{cluster_items, heartbeat};
 use crate::support::output::assert_says;
+use crate::support::postgres::OpenSession;
 
 /// A cluster in SQLite with the destination `url`.
 fn site_for(url: &str, more: &str) -> TestSite {
@@ -45,44 +42,10 @@ fn restart_after(server: &PostgresServer, statement: &str) {
     server.wait_ready();
 }
 
-/// A `psql` that has run a statement, and stays connected.
-struct OpenSession(Child);
-
-impl OpenSession {
-    fn after(db: &PgDb, sql: &str) -> Self {
-        let mut session = Self(
-            db.psql()
-                .stdin(Stdio::piped())
-                .stdout(Stdio::null())
-                .spawn()
-                .unwrap(),
-        );
-        let name = format!("done {}", session.0.id());
-        writeln!(
-            session.0.stdin.as_mut().unwrap(),
-            "{sql}; set application_name = '{name}';"
-        )
-        .unwrap();
-        let is_done =
-            format!("select count(*) from pg_stat_activity where application_name = '{name}'");
-        until("the statement has run", || db.run(&is_done) == "1");
-        session
-    }
-
-    /// Holds a slot as an auth server does.
-    fn with_slot(db: &PgDb, name: &str) -> Self {
-        Self::after(
-            db,
-            &format!("select pg_create_logical_replication_slot('{name}', 'wal2json', true)"),
-        )
-    }
-}
-
-impl Drop for OpenSession {
-    fn drop(&mut self) {
-        // This closes its input first.
-        drop(self.0.wait());
-    }
+/// Holds a slot as an auth server does.
+fn hold_slot(db: &PgDb, name: &str) -> OpenSession {
+    let create = format!("select pg_create_logical_replication_slot('{name}', 'wal2json', true)");
+    OpenSession::after(db, &create)
 }
 
 #[test]
@@ -108,7 +71,7 @@ fn a_replica_without_logical_decoding_is_promoted_only_by_force_and_confirmed_af
 
     sink.put(&heartbeat("auth-b"));
     restart_after(server, &remedy);
-    let _feed = OpenSession::with_slot(&sink, "teleport_0a");
+    let _feed = hold_slot(&sink, "teleport_0a");
     assert_says(&site.run("promote", &["--wait"]), 0, &["CONFIRMED"]);
 }
 
@@ -121,15 +84,15 @@ fn only_teleports_slot_in_the_promoted_database_confirms_a_cluster() {
     site.done("promote", &[]);
     sink.put(&heartbeat("auth-b"));
 
-    let _other_program = OpenSession::with_slot(&sink, "debezium");
-    let _other_cluster = OpenSession::with_slot(&PgDb::empty(sink.server, "other"), "teleport_0b");
+    let _other_program = hold_slot(&sink, "debezium");
+    let _other_cluster = hold_slot(&PgDb::empty(sink.server, "other"), "teleport_0b");
     assert_says(
         &site.run("promote", &["--wait=10s"]),
         1,
         &["ignores new locks", "the promotion stands"],
     );
 
-    let _feed = OpenSession::with_slot(&sink, "teleport_0a");
+    let _feed = hold_slot(&sink, "teleport_0a");
     assert_says(&site.run("promote", &["--wait"]), 0, &["CONFIRMED"]);
 }
 

@@ -2,8 +2,7 @@
 //! than any memory.
 
 use std::collections::HashMap;
-use std::io::Write as _;
-use std::process::{Command, Stdio};
+use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -14,6 +13,7 @@ use driftless_testkit::teleport::PgDb;
 use driftless_testkit::test_size::{figure, full, pick};
 
 use crate::support::destination_observer::DecodedTransactions;
+use crate::support::postgres::OpenSession;
 
 const PATIENCE: Duration = Duration::from_secs(600);
 
@@ -511,18 +511,7 @@ fn a_process_that_waits_for_its_pin_can_be_stopped() {
     let source = PgDb::empty(server, "held_up");
     let sink = PgDb::empty(postgres::secondary(), "held_up");
     source.run("create table t (id int primary key)");
-    let mut writer = source
-        .psql()
-        .stdin(Stdio::piped())
-        .stdout(Stdio::null())
-        .spawn()
-        .unwrap();
-    writer
-        .stdin
-        .as_mut()
-        .unwrap()
-        .write_all(b"begin; insert into t values (1);\n")
-        .unwrap();
+    let writer = OpenSession::start(&source, "begin; insert into t values (1)");
     let site = site("held_up", &source, &sink, "");
     let open = "select count(*) from pg_stat_activity where backend_xid is not null and query like 'insert%'";
     site.wait("a transaction is open", PATIENCE, || {
@@ -535,6 +524,5 @@ fn a_process_that_waits_for_its_pin_can_be_stopped() {
         |status| status["reason"] == "preparing the source",
     );
     assert!(program.stop(PATIENCE).success(), "{}", site.log());
-    writer.kill().unwrap();
-    writer.wait().unwrap();
+    writer.end();
 }

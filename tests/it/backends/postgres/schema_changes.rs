@@ -1,6 +1,5 @@
 //! Schema changes at the source while the real program replicates it.
 
-use std::io::Write as _;
 use std::process::Stdio;
 
 use driftless_testkit::postgres::{self, PostgresServer};
@@ -8,7 +7,7 @@ use driftless_testkit::program::TestSite;
 use driftless_testkit::teleport::PgDb;
 use driftless_testkit::until::PATIENCE;
 
-use crate::support::postgres::until_stopped;
+use crate::support::postgres::{OpenSession, until_stopped};
 
 /// An empty destination, a source with a table `t` of one row, and a site that replicates between them.
 fn route(name: &str) -> (PgDb, PgDb, TestSite) {
@@ -203,14 +202,7 @@ fn a_schema_change_waiting_for_a_reader_does_not_block_other_readers() {
         let (source, sink, site) = route(name);
         let program = site.start("run", &[]);
         site.until_caught_up(PATIENCE);
-        let mut report = sink
-            .psql()
-            .stdin(Stdio::piped())
-            .stdout(Stdio::null())
-            .spawn()
-            .unwrap();
-        let mut input = report.stdin.take().unwrap();
-        writeln!(input, "begin; select count(*) from t;").unwrap();
+        let report = OpenSession::start(&sink, "begin; select count(*) from t");
         // driftless's own `pg_dump` may lock the table, too.
         let reads = "select pid from pg_locks join pg_stat_activity using (pid) where relation = 't'::regclass \
             and datname = current_database() and application_name = 'psql' and pid <> pg_backend_pid()";
@@ -224,9 +216,7 @@ fn a_schema_change_waiting_for_a_reader_does_not_block_other_readers() {
         });
         let slowest = "set statement_timeout = '5s'; select count(*) from t";
         (0..5).for_each(|_| assert!(!sink.run(slowest).is_empty()));
-        writeln!(input, "rollback;").unwrap();
-        drop(input);
-        assert!(report.wait().unwrap().success());
+        report.end();
         site.until_caught_up(PATIENCE);
         assert_alike(&source, &sink);
         assert!(program.stop(PATIENCE).success(), "{}", site.log());
@@ -248,14 +238,7 @@ fn a_renamed_column_stops_its_table_until_an_operator_renames_it() {
     let program = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
     // This lock blocks all writes to the destination's table while the change arrives.
-    let mut holder = sink
-        .psql()
-        .stdin(Stdio::piped())
-        .stdout(Stdio::null())
-        .spawn()
-        .unwrap();
-    let mut input = holder.stdin.take().unwrap();
-    writeln!(input, "begin; lock table t in share mode;").unwrap();
+    let holder = OpenSession::start(&sink, "begin; lock table t in share mode");
     let held = "select count(*) from pg_locks where relation = 't'::regclass and mode = 'ShareLock' and granted";
     site.wait("the table is locked", PATIENCE, || sink.run(held) == "1");
     source.run("insert into t values (2, 'b')");
@@ -279,9 +262,7 @@ fn a_renamed_column_stops_its_table_until_an_operator_renames_it() {
     });
     source.run("select pg_cancel_backend(pid) from pg_stat_activity where wait_event = 'SyncRep'");
     assert!(renames.wait().unwrap().success());
-    writeln!(input, "commit;").unwrap();
-    drop(input);
-    assert!(holder.wait().unwrap().success());
+    holder.end();
     until_stopped(&site, r#"rename "v" to "u""#);
     assert_eq!(
         sink.run("select id, v from t order by id"),

@@ -1,15 +1,12 @@
 //! A table in trouble is resynced or stopped alone.
 
-use std::io::Write as _;
-use std::process::Stdio;
-
 use driftless_testkit::program::TestSite;
 use driftless_testkit::teleport::PgDb;
 use driftless_testkit::until::PATIENCE;
 
 use crate::support::postgres::{
-    BRAKE, JOURNAL, ROWS, TABLES, others_continue, paste, route, route_with, until_alike,
-    until_stopped,
+    BRAKE, JOURNAL, OpenSession, ROWS, TABLES, others_continue, paste, route, route_with,
+    until_alike, until_stopped,
 };
 
 #[test]
@@ -116,17 +113,7 @@ fn a_stale_table_outlasts_a_crash_and_is_not_promoted() {
         refused.stderr
     );
 
-    let mut holder = sink
-        .psql()
-        .stdin(Stdio::piped())
-        .stdout(Stdio::null())
-        .spawn()
-        .unwrap();
-    writeln!(
-        holder.stdin.as_ref().unwrap(),
-        "begin; lock table t in share mode;"
-    )
-    .unwrap();
+    let holder = OpenSession::start(sink, "begin; lock table t in share mode");
     let has_lock = |kind| {
         !sink
             .run(&format!(
@@ -142,7 +129,7 @@ fn a_stale_table_outlasts_a_crash_and_is_not_promoted() {
         has_lock("not granted")
     });
     program.kill();
-    holder.wait().unwrap();
+    holder.end();
     site.done("promote", &[]);
     assert_eq!(sink.run(ROWS), source.run(ROWS));
 }

@@ -1,12 +1,11 @@
 //! Unique values that moved between rows while the first copy was interrupted, and values that are not unique.
 
-use std::io::Write as _;
-use std::process::Stdio;
-
 use driftless_testkit::postgres;
 use driftless_testkit::program::TestSite;
 use driftless_testkit::teleport::PgDb;
 use driftless_testkit::until::PATIENCE;
+
+use crate::support::postgres::OpenSession;
 
 #[test]
 #[ignore = "make test-long"]
@@ -41,18 +40,10 @@ fn a_unique_value_that_moved_during_an_interrupted_copy_is_copied() {
         ),
     );
     // The process dies after the first copy has begun, but before it has written a row of these tables.
-    let mut holder = sink
-        .psql()
-        .stdin(Stdio::piped())
-        .stdout(Stdio::null())
-        .spawn()
-        .unwrap();
-    let mut input = holder.stdin.take().unwrap();
-    writeln!(
-        input,
-        "begin; lock table u, lowered, partial, excluded in share mode;"
-    )
-    .unwrap();
+    let holder = OpenSession::start(
+        &sink,
+        "begin; lock table u, lowered, partial, excluded in share mode",
+    );
     let held = "relation in ('u'::regclass, 'lowered'::regclass, 'partial'::regclass, 'excluded'::regclass)";
     let locks = |granted: &str| {
         sink.run(&format!(
@@ -74,9 +65,7 @@ fn a_unique_value_that_moved_during_an_interrupted_copy_is_copied() {
         ));
         !locks("not granted")
     });
-    writeln!(input, "rollback;").unwrap();
-    drop(input);
-    assert!(holder.wait().unwrap().success());
+    holder.end();
     let rows = "select 'u', id, mail, length(big) from u union all select 'lowered', id, mail, length(big) from lowered \
         union all select 'partial', id, mail, length(big) from partial \
         union all select 'excluded', id, mail, length(big) from excluded order by 1, 2";
