@@ -9,6 +9,8 @@ use driftless_testkit::until::PATIENCE;
 use driftless_testkit::{port, postgres};
 use serde_json::{Value, json};
 
+use crate::support::postgres::raw_sides;
+
 struct Browser {
     driver: Child,
     /// The address of the session's commands.
@@ -116,12 +118,7 @@ fn page_says_within_two_seconds_what_would_be_lost() {
     let address = port::address();
     let site = TestSite::new(
         "page",
-        &format!(
-            "src: {{ type: postgresql, conn_string: {:?}, layout: raw, tables: [\"public.*\"] }}\n\
-             dst: {{ type: postgresql, conn_string: {:?}, layout: raw }}\nlisten: \"{address}\"\n",
-            source.url(),
-            sink.url()
-        ),
+        &format!("{}listen: \"{address}\"\n", raw_sides(&source, &sink)),
     );
     let program = site.start("run", &[]);
     site.until_caught_up(PATIENCE);

@@ -11,6 +11,7 @@ use driftless_testkit::secrets::{CANARY, leaks, of_driftless};
 use driftless_testkit::teleport::{PgDb, SqliteDb, TeleportItem, assert_same, items, now_us, uuid};
 use driftless_testkit::until::PATIENCE;
 
+use crate::support::postgres::raw_sides;
 use crate::support::route_side::RouteSide;
 
 /// Fails if a secret has leaked from a site's programs, from their pages, or from servers because of them.
@@ -168,12 +169,7 @@ fn refused_rows_are_reported_without_their_values() {
         .run("insert into t select 'planted-' || i, 'planted-mail-' || i, 'planted-v' from generate_series(1, 500) i");
     let site = TestSite::watched(
         "secrets-raw",
-        &format!(
-            "name: {CANARY}-raw\nsrc: {{ type: postgresql, conn_string: {:?}, layout: raw, tables: [\"public.*\"] }}\n\
-             dst: {{ type: postgresql, conn_string: {:?}, layout: raw }}\n",
-            source.url(),
-            sink.url()
-        ),
+        &format!("name: {CANARY}-raw\n{}", raw_sides(&source, &sink)),
     );
     let program = site.start("run", &[]);
     site.until_caught_up(PATIENCE);

@@ -16,6 +16,7 @@ use crate::support::brake::side;
 use crate::support::cluster::{CLUSTER, certificate, cluster, cluster_items, heartbeat, item};
 use crate::support::installation::outlives_promotion;
 use crate::support::output::{assert_says, receipt, writes_nothing};
+use crate::support::postgres::raw_sides;
 use crate::support::route_side::{ClusterWorkload, RouteSide};
 
 /// Tries each command that writes, with every setting and name that might let it.
@@ -407,12 +408,7 @@ fn copies_of_tables_are_promoted_although_their_source_is_lost() {
     let source = PgDb::empty(server, "promote_raw");
     let sink = PgDb::empty(postgres::secondary(), "promote_raw");
     source.run("create table t (id int primary key, v text); insert into t values (1, 'a')");
-    let yaml = format!(
-        "src: {{ type: postgresql, conn_string: {:?}, layout: raw, tables: [\"public.*\"] }}\n\
-         dst: {{ type: postgresql, conn_string: {:?}, layout: raw }}\n",
-        source.url(),
-        sink.url()
-    );
+    let yaml = raw_sides(&source, &sink);
     let site = TestSite::new("promote-raw", &yaml);
     let running = site.start("run", &[]);
     site.until_caught_up(PATIENCE);

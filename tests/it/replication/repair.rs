@@ -8,7 +8,7 @@ use driftless_testkit::program::TestSite;
 use driftless_testkit::teleport::{PgDb, SqliteDb, TeleportItem, assert_same, items, now_us};
 use driftless_testkit::until::PATIENCE;
 
-use crate::support::postgres::OpenSession;
+use crate::support::postgres::{OpenSession, raw_sides};
 
 #[test]
 fn a_repair_returns_only_when_it_is_durable() {
@@ -74,11 +74,9 @@ fn a_partial_update_of_a_missing_row_names_the_repair() {
     let site = TestSite::new(
         "missing",
         &format!(
-            "name: missing-{}\nsrc: {{ type: postgresql, conn_string: {:?}, layout: raw, tables: [\"public.*\"] }}\n\
-             dst: {{ type: postgresql, conn_string: {:?}, layout: raw }}\n",
+            "name: missing-{}\n{}",
             std::process::id(),
-            source.url(),
-            sink.url()
+            raw_sides(&source, &sink)
         ),
     );
     let program = site.start("run", &[]);
@@ -158,12 +156,7 @@ fn tables_with_a_locale_key_order_are_resynced_during_writes() {
     );
     let site = TestSite::new(
         "collated",
-        &format!(
-            "name: collated\nsrc: {{ type: postgresql, conn_string: {:?}, layout: raw, tables: [\"public.*\"] }}\n\
-             dst: {{ type: postgresql, conn_string: {:?}, layout: raw }}\n",
-            source.url(),
-            sink.url()
-        ),
+        &format!("name: collated\n{}", raw_sides(&source, &sink)),
     );
     let program = site.start("run", &[]);
     site.until_caught_up(PATIENCE);

@@ -73,15 +73,20 @@ pub fn has_key(db: &PgDb, key: &str) -> bool {
     db.run(&format!("select count(*) from kv where key = '{key}'")) == "1"
 }
 
-pub fn route(name: &str) -> (PgDb, PgDb, TestSite) {
-    let source = PgDb::empty(postgres::primary(), name);
-    let sink = PgDb::empty(postgres::secondary(), name);
-    let yaml = format!(
-        "name: {name}\nsrc: {{ type: postgresql, conn_string: {:?}, layout: raw, tables: [\"public.*\"] }}\n\
+/// Returns the lines `src` and `dst` of a pipeline that copies all tables in `public`.
+pub fn raw_sides(source: &PgDb, sink: &PgDb) -> String {
+    format!(
+        "src: {{ type: postgresql, conn_string: {:?}, layout: raw, tables: [\"public.*\"] }}\n\
          dst: {{ type: postgresql, conn_string: {:?}, layout: raw }}\n",
         source.url(),
         sink.url()
-    );
+    )
+}
+
+pub fn route(name: &str) -> (PgDb, PgDb, TestSite) {
+    let source = PgDb::empty(postgres::primary(), name);
+    let sink = PgDb::empty(postgres::secondary(), name);
+    let yaml = format!("name: {name}\n{}", raw_sides(&source, &sink));
     (source, sink, TestSite::new(name, &yaml))
 }
 

@@ -13,19 +13,14 @@ use driftless_testkit::teleport::PgDb;
 use driftless_testkit::test_size::{figure, full, pick};
 
 use crate::support::destination_observer::DecodedTransactions;
-use crate::support::postgres::OpenSession;
+use crate::support::postgres::{OpenSession, raw_sides};
 
 const PATIENCE: Duration = Duration::from_secs(600);
 
 fn site(name: &str, source: &PgDb, sink: &PgDb, more: &str) -> TestSite {
     TestSite::new(
         name,
-        &format!(
-            "name: {name}\nsrc: {{ type: postgresql, conn_string: {:?}, layout: raw, tables: [\"public.*\"] }}\n\
-             dst: {{ type: postgresql, conn_string: {:?}, layout: raw }}\n{more}",
-            source.url(),
-            sink.url()
-        ),
+        &format!("name: {name}\n{}{more}", raw_sides(source, sink)),
     )
 }
 

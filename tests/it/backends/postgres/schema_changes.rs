@@ -7,7 +7,7 @@ use driftless_testkit::program::TestSite;
 use driftless_testkit::teleport::PgDb;
 use driftless_testkit::until::PATIENCE;
 
-use crate::support::postgres::{OpenSession, until_stopped};
+use crate::support::postgres::{OpenSession, raw_sides, until_stopped};
 
 /// An empty destination, a source with a table `t` of one row, and a site that replicates between them.
 fn route(name: &str) -> (PgDb, PgDb, TestSite) {
@@ -19,11 +19,9 @@ fn route_from(server: &'static PostgresServer, name: &str) -> (PgDb, PgDb, TestS
     let sink = PgDb::empty(postgres::secondary(), name);
     source.run("create table t (id int primary key, v text); insert into t values (1, 'a')");
     let yaml = format!(
-        "name: {}\nsrc: {{ type: postgresql, conn_string: {:?}, layout: raw, tables: [\"public.*\"] }}\n\
-         dst: {{ type: postgresql, conn_string: {:?}, layout: raw }}\n",
+        "name: {}\n{}",
         name.replace('_', "-"),
-        source.url(),
-        sink.url()
+        raw_sides(&source, &sink)
     );
     (source, sink, TestSite::new(name, &yaml))
 }

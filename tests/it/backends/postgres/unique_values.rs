@@ -5,7 +5,7 @@ use driftless_testkit::program::TestSite;
 use driftless_testkit::teleport::PgDb;
 use driftless_testkit::until::PATIENCE;
 
-use crate::support::postgres::OpenSession;
+use crate::support::postgres::{OpenSession, raw_sides};
 
 #[test]
 #[ignore = "make test-long"]
@@ -32,12 +32,7 @@ fn a_unique_value_that_moved_during_an_interrupted_copy_is_copied() {
     sink.run(&tables);
     let site = TestSite::new(
         "unique",
-        &format!(
-            "name: unique\nsrc: {{ type: postgresql, conn_string: {:?}, layout: raw, tables: [\"public.*\"] }}\n\
-             dst: {{ type: postgresql, conn_string: {:?}, layout: raw }}\n",
-            source.url(),
-            sink.url()
-        ),
+        &format!("name: unique\n{}", raw_sides(&source, &sink)),
     );
     // The process dies after the first copy has begun, but before it has written a row of these tables.
     let holder = OpenSession::start(
@@ -105,12 +100,7 @@ fn an_index_whose_build_failed_is_not_enforced() {
     assert!(!failed.status.success());
     let site = TestSite::new(
         "invalid",
-        &format!(
-            "name: invalid\nsrc: {{ type: postgresql, conn_string: {:?}, layout: raw, tables: [\"public.*\"] }}\n\
-             dst: {{ type: postgresql, conn_string: {:?}, layout: raw }}\n",
-            source.url(),
-            sink.url()
-        ),
+        &format!("name: invalid\n{}", raw_sides(&source, &sink)),
     );
     assert!(site.run("check", &["-v"]).stdout.contains("u_mail"));
     let cloned = site.run("clone", &[]);
