@@ -3,9 +3,7 @@
 
 use std::process::Command;
 
-use driftless_testkit::boto::{DynamoDb, simulated};
-use driftless_testkit::etcd::{self, FaultProxy, NetworkFault};
-use driftless_testkit::etcd_backend::EtcdDb;
+use driftless_testkit::etcd::{FaultProxy, NetworkFault};
 use driftless_testkit::postgres;
 use driftless_testkit::program::{RunningProgram, TestSite};
 use driftless_testkit::teleport::{PgDb, SqliteDb, TeleportItem, hex, items, now_us};
@@ -14,6 +12,7 @@ use serde_json::{Value, json};
 
 use crate::support::brake::side;
 use crate::support::cluster::{CLUSTER, certificate, cluster, cluster_items, heartbeat, item};
+use crate::support::destination::TestDestination;
 use crate::support::installation::outlives_promotion;
 use crate::support::output::{assert_says, receipt, writes_nothing};
 use crate::support::postgres::raw_sides;
@@ -42,12 +41,16 @@ fn no_configuration_writes(site: &TestSite, name: &str, there: &str) {
 
 /// Copies a cluster into `dst`, loses the source, promotes the copy, and tries to harm it. Then goes back into the old
 /// store, and home again.
-fn there_and_back(name: &str, dst: &str, put: impl Fn(&TeleportItem), has: impl Fn(&str) -> bool) {
+fn there_and_back(name: &str, sink: &TestDestination) {
     let folder = tempfile::tempdir().unwrap();
     let (certificate, pin) = certificate();
     let all: Vec<TeleportItem> = items(50).into_iter().chain(cluster(&certificate)).collect();
     let source = SqliteDb::create(folder.path().join("src"), &all);
-    let there = format!("name: {name}\nsrc: {}\ndst: {dst}\n", source.yaml());
+    let there = format!(
+        "name: {name}\nsrc: {}\ndst: {}\n",
+        source.yaml(),
+        sink.yaml()
+    );
     let site = TestSite::new(name, &there);
     let running = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
@@ -88,7 +91,7 @@ fn there_and_back(name: &str, dst: &str, put: impl Fn(&TeleportItem), has: impl 
         (&json!(true), &json!(CLUSTER))
     );
     assert_eq!(done["authorities"][0]["pins"], json!([pin]));
-    assert!(has("/late"));
+    assert!(sink.has("/late"));
     assert_eq!(
         receipt(&other.run("promote", &["--json"]))["promoted"],
         true,
@@ -100,11 +103,11 @@ fn there_and_back(name: &str, dst: &str, put: impl Fn(&TeleportItem), has: impl 
 
     // The old store returns, with an older state. No configuration may write it over the cluster.
     std::fs::rename(&away, folder.path().join("src")).unwrap();
-    put(&item("/new", &json!("planted-new")));
+    sink.put(&item("/new", &json!("planted-new")));
     source.put(&item("/roles/stray", &json!("planted-stray")));
     source.put(&item("/web/users/stray/pwd", &json!("planted-hash")));
     no_configuration_writes(&site, name, &there);
-    assert!(has("/new"));
+    assert!(sink.has("/new"));
 
     site.configure(&there);
     let back = site.run("init --reverse", &[]).stdout;
@@ -160,7 +163,7 @@ fn there_and_back(name: &str, dst: &str, put: impl Fn(&TeleportItem), has: impl 
     site.configure(&format!("{there}snapshot: diff\n"));
     let running = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
-    assert!(has("/home"));
+    assert!(sink.has("/home"));
     // The mark of the first promotion has ended, also while the source cannot say so.
     std::fs::rename(folder.path().join("src"), &away).unwrap();
     assert_eq!(site.run("gate", &[]).code, Some(1));
@@ -180,50 +183,28 @@ fn there_and_back(name: &str, dst: &str, put: impl Fn(&TeleportItem), has: impl 
 #[test]
 #[ignore = "make test-long"]
 fn sqlite_is_promoted_and_the_cluster_goes_home() {
-    let folder = tempfile::tempdir().unwrap();
-    let sink = SqliteDb::at(folder.path());
-    let has = |key: &str| {
-        sink.dump(now_us())
-            .iter()
-            .any(|line| line.starts_with(&format!("{} ", hex(key.as_bytes()))))
-    };
-    there_and_back("promote-sqlite", &sink.yaml(), |item| sink.put(item), has);
+    there_and_back("promote-sqlite", &TestDestination::sqlite());
 }
 
 #[test]
 #[ignore = "make test-long"]
 fn postgresql_is_promoted_and_the_cluster_goes_home() {
-    let sink = PgDb::empty(postgres::secondary(), "promote");
-    let has = |key: &str| {
-        sink.dump(now_us())
-            .iter()
-            .any(|line| line.starts_with(&format!("{} ", hex(key.as_bytes()))))
-    };
     there_and_back(
         "promote-postgresql",
-        &sink.yaml_by(sink.server.port),
-        |item| sink.put(item),
-        has,
+        &TestDestination::postgresql("promote"),
     );
 }
 
 #[test]
 #[ignore = "make test-long"]
 fn etcd_is_promoted_and_the_cluster_goes_home() {
-    let sink = EtcdDb::empty(etcd::sink(), "promote");
-    let put = |item: &TeleportItem| sink.put(&item.key, item.value.as_deref().unwrap());
-    there_and_back("promote-etcd", &sink.yaml(), put, |key| {
-        sink.dump().contains_key(&hex(key.as_bytes()))
-    });
+    there_and_back("promote-etcd", &TestDestination::etcd("promote"));
 }
 
 #[test]
 #[ignore = "make test-long"]
 fn dynamodb_is_promoted_and_the_cluster_goes_home() {
-    let sink = DynamoDb::absent_at(simulated(&json!({})), "promote");
-    let put = |item: &TeleportItem| sink.fill(std::slice::from_ref(item));
-    let has = |key: &str| sink.dump(now_us()).contains_key(&hex(key.as_bytes()));
-    there_and_back("promote-dynamodb", &sink.yaml(), put, has);
+    there_and_back("promote-dynamodb", &TestDestination::dynamodb("promote"));
 }
 
 #[test]

@@ -1,16 +1,16 @@
 //! P11: driftless never writes to a destination on which an auth server runs.
 
 use driftless_testkit::boto::{DynamoDb, simulated};
-use driftless_testkit::etcd::{self, FaultProxy, NetworkFault};
-use driftless_testkit::etcd_backend::EtcdDb;
+use driftless_testkit::etcd::{FaultProxy, NetworkFault};
 use driftless_testkit::postgres;
 use driftless_testkit::program::{CommandOutput, TestSite};
 use driftless_testkit::teleport::{
-    PgDb, REVISION, SqliteDb, TeleportItem, hex, items, now_us, sqlite_time,
+    PgDb, REVISION, SqliteDb, TeleportItem, items, now_us, sqlite_time,
 };
 use driftless_testkit::until::PATIENCE;
 use serde_json::json;
 
+use crate::support::destination::TestDestination;
 use crate::support::output::assert_says;
 
 fn item(key: &str, value: &[u8], expires: Option<i128>) -> TeleportItem {
@@ -53,75 +53,53 @@ fn assert_refused(refused: &CommandOutput, server: &str) {
 }
 
 /// Copies a cluster, starts another auth server on the copy while the stream runs, and then restarts the stream.
-fn a_cluster_on_the_copy_survives(
-    name: &str,
-    dst: &str,
-    put: impl Fn(&TeleportItem),
-    has: impl Fn(&str) -> bool,
-) {
+fn a_cluster_on_the_copy_survives(name: &str, sink: &TestDestination) {
     let folder = tempfile::tempdir().unwrap();
     let all: Vec<TeleportItem> = items(30).into_iter().chain([heartbeat("old", 5)]).collect();
     let source = SqliteDb::create(folder.path().join("src"), &all);
     let site = TestSite::new(
         &format!("live-{name}"),
-        &format!("name: live-{name}\nsrc: {}\ndst: {dst}\n", source.yaml()),
+        &format!(
+            "name: live-{name}\nsrc: {}\ndst: {}\n",
+            source.yaml(),
+            sink.yaml()
+        ),
     );
     let running = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
     assert!(running.stop(PATIENCE).success(), "{}", site.log());
-    assert!(has("/authservers/old"), "heartbeats are copied");
+    assert!(sink.has("/authservers/old"), "heartbeats are copied");
 
     // A copied heartbeat does not count as a running server, even after the source has deleted its own.
     source.delete("/authservers/old");
     let running = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
-    put(&heartbeat("new", 0));
+    sink.put(&heartbeat("new", 0));
     assert_eq!(running.ended(PATIENCE).code(), Some(2), "{}", site.log());
-    put(&user());
+    sink.put(&user());
     source.put(&item("/late", b"planted-late", None));
     assert_refused(&site.run("run", &[]), "new");
-    assert!(has(&user().key) && !has("/late"));
+    assert!(sink.has(&user().key) && !sink.has("/late"));
 }
 
 #[test]
 fn a_live_cluster_in_sqlite_is_not_overwritten() {
-    let folder = tempfile::tempdir().unwrap();
-    let sink = SqliteDb::at(folder.path());
-    let has = |key: &str| {
-        sink.dump(now_us())
-            .iter()
-            .any(|line| line.starts_with(&format!("{} ", hex(key.as_bytes()))))
-    };
-    a_cluster_on_the_copy_survives("sqlite", &sink.yaml(), |item| sink.put(item), has);
+    a_cluster_on_the_copy_survives("sqlite", &TestDestination::sqlite());
 }
 
 #[test]
 fn a_live_cluster_in_postgresql_is_not_overwritten() {
-    let sink = PgDb::empty(postgres::secondary(), "live");
-    let has = |key: &str| {
-        sink.dump(now_us())
-            .iter()
-            .any(|line| line.starts_with(&format!("{} ", hex(key.as_bytes()))))
-    };
-    let dst = sink.yaml_by(sink.server.port);
-    a_cluster_on_the_copy_survives("postgresql", &dst, |item| sink.put(item), has);
+    a_cluster_on_the_copy_survives("postgresql", &TestDestination::postgresql("live"));
 }
 
 #[test]
 fn a_live_cluster_in_etcd_is_not_overwritten() {
-    let sink = EtcdDb::empty(etcd::sink(), "live");
-    let put = |item: &TeleportItem| sink.put(&item.key, item.value.as_deref().unwrap());
-    a_cluster_on_the_copy_survives("etcd", &sink.yaml(), put, |key| {
-        sink.dump().contains_key(&hex(key.as_bytes()))
-    });
+    a_cluster_on_the_copy_survives("etcd", &TestDestination::etcd("live"));
 }
 
 #[test]
 fn a_live_cluster_in_dynamodb_is_not_overwritten() {
-    let sink = DynamoDb::absent_at(simulated(&json!({})), "live");
-    let put = |item: &TeleportItem| sink.fill(std::slice::from_ref(item));
-    let has = |key: &str| sink.dump(now_us()).contains_key(&hex(key.as_bytes()));
-    a_cluster_on_the_copy_survives("dynamodb", &sink.yaml(), put, has);
+    a_cluster_on_the_copy_survives("dynamodb", &TestDestination::dynamodb("live"));
 }
 
 #[test]

@@ -5,6 +5,7 @@ pub mod backup;
 pub mod brake;
 pub mod cluster;
 pub mod crashes;
+pub mod destination;
 pub mod destination_observer;
 pub mod dynamodb_ledger;
 pub mod dynamodb_table;
