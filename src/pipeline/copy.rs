@@ -5,7 +5,6 @@ use std::time::Instant;
 
 use driftless_core::endpoint::SchemaAlignment;
 use driftless_core::error::{ErrorKind, Result};
-use driftless_core::model::FindingSeverity;
 use driftless_core::telemetry::waits::{of_pipeline, waiting};
 use driftless_engine::phase::copy_once;
 use driftless_engine::pipeline::EnginePipeline as Work;
@@ -92,7 +91,7 @@ pub(crate) async fn copy(
             "kept items that only the destination has; `prune: true` removes them"
         );
     }
-    if let Some(what) = schema_sync::summary(&differences, FindingSeverity::Error) {
+    if let Some(what) = schema_sync::summary(&differences) {
         let subject = format!("{}: only the rows are copied", route.id);
         return Err(what.into_error(ErrorKind::Rejected).about(subject));
     }

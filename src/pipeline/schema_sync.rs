@@ -51,9 +51,11 @@ pub(crate) async fn align(
     }
 }
 
-/// Says in one sentence what the findings of this `level` are; `None` if there are none.
-pub(crate) fn summary(found: &[CheckFinding], level: FindingSeverity) -> Option<CommandObjection> {
-    let mut all = found.iter().filter(|finding| finding.level == level);
+/// Says in one sentence what the errors among the findings are; `None` if there are none.
+pub(crate) fn summary(found: &[CheckFinding]) -> Option<CommandObjection> {
+    let mut all = found
+        .iter()
+        .filter(|finding| finding.level == FindingSeverity::Error);
     let first = &all.next()?.what;
     let count = all.count() + 1;
 
@@ -102,7 +104,7 @@ pub(crate) async fn follow<T>(route: &OpenPipeline, status: &LiveStatus) -> T {
             .iter()
             .filter(|finding| !logged.contains(*finding))
             .for_each(|finding| log(route, finding));
-        let problem = summary(&lasting, FindingSeverity::Error).map(String::from);
+        let problem = summary(&lasting).map(String::from);
         if problem.is_some() {
             pause = (begun.elapsed() * REST).clamp(pause, pause * 20);
         }

@@ -2,7 +2,7 @@
 
 use std::io::{Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Mutex, OnceLock};
@@ -222,11 +222,6 @@ impl KafkaServer {
             "{{ type: kafka, brokers: ['{}'], topic: {topic}{more} }}",
             self.address()
         )
-    }
-
-    /// The folder that holds a partition's files.
-    pub fn files(&self, topic: &str, partition: u16) -> PathBuf {
-        self.folder.path().join(format!("data/{topic}-{partition}"))
     }
 
     pub fn kcat(&self, arguments: &[&str]) -> Command {

@@ -6,9 +6,7 @@ use std::time::{Duration, Instant};
 
 use driftless_core::endpoint::SchemaAlignment;
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{
-    Checkpoint, FindingSeverity, PipelineRecord, TopicPartition, UnixMicros,
-};
+use driftless_core::model::{Checkpoint, PipelineRecord, TopicPartition, UnixMicros};
 use driftless_core::telemetry::waits::{WaitGuard, waiting};
 use driftless_core::timing::wall_clock;
 use driftless_engine::admission::{Overrides, WriteRefusal, admit};
@@ -441,7 +439,7 @@ pub(super) async fn align_schema(
     let found = schema_sync::align(route, None, how).await?;
     admit(
         &format!("promote {}", route.id),
-        schema_sync::summary(&found, FindingSeverity::Error).map(WriteRefusal::Risky),
+        schema_sync::summary(&found).map(WriteRefusal::Risky),
         confirmed,
     )
 }
