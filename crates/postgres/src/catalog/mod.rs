@@ -243,14 +243,10 @@ fn adopt_key_and_format(shape: &mut TableShape, source: &TableShape) {
 
 /// Reads the definitions of the tables `oids`, which must not be partitions. `binary` says whether the source encodes
 /// rows in binary form. Do not call it within a transaction.
-pub(crate) async fn by_oid(
-    client: &Client,
-    oids: &[u32],
-    need: CatalogPurpose,
-    binary: bool,
-) -> Result<FoundTables> {
+pub(crate) async fn by_oid(client: &Client, oids: &[u32], binary: bool) -> Result<FoundTables> {
     in_transaction(client, || async move {
-        let mut found = read::tables(client, TableSelection::Oids(oids), need).await?;
+        let mut found =
+            read::tables(client, TableSelection::Oids(oids), CatalogPurpose::Tail).await?;
         found
             .tables
             .iter_mut()

@@ -4,7 +4,7 @@
 
 use std::path::Path;
 
-use driftless_core::error::Result;
+use driftless_core::error::{Error, Result};
 use tokio::process::Command;
 
 use crate::connect::PostgresConnector;
@@ -68,9 +68,16 @@ impl PostgresConnector {
             "prefer-standby",
         ];
         let login = self.current_info()?;
-        let password = self
-            .password(&login, &info.targets[0], tls.mode >= SslMode::Require)
-            .await?;
+        let target = &info.targets[0];
+        let password = self.password(&login, target, tls.mode >= SslMode::Require);
+        let password = tokio::time::timeout(self.limits().login, password)
+            .await
+            .map_err(|_| {
+                Error::transient(format!(
+                    "cannot get an access token for {target}: no answer"
+                ))
+            })??;
+
         for (name, value) in [
             ("PGSERVICE", None),
             ("PGHOST", list(host)),

@@ -10,7 +10,7 @@ use tokio_postgres::Client;
 
 use super::relations::TableDefinitionLookup;
 use crate::admin::{head, publication};
-use crate::catalog::{self, CatalogPurpose, TableScope};
+use crate::catalog::{self, TableScope};
 use crate::connect::PostgresConnector;
 use crate::errors::translate;
 use crate::raw::schema::table_scripts::TableScriptCache;
@@ -96,10 +96,7 @@ impl StreamCatalogReader {
         Box::pin(async move {
             let client = session.get().await?;
             wait_for_schema_change(&client, oid).await?;
-            let mut shape = catalog::by_oid(&client, &[oid], CatalogPurpose::Tail, binary)
-                .await?
-                .all()?
-                .pop();
+            let mut shape = catalog::by_oid(&client, &[oid], binary).await?.all()?.pop();
             if let Some(shape) = &mut shape {
                 shape.flat_key |= flat_key;
                 if let Some(scripts) = scripts {
