@@ -16,9 +16,11 @@ CARGO ?= cargo
 DEMO := --locked --package driftless --no-default-features --features sqlite,files
 # How many seeds `make sim` runs.
 SEEDS ?= 1000
+# How long `make fuzz` runs each target.
+SECONDS_EACH ?= 600
 
 .PHONY: help demo test test-long servers servers-long lint fmt tidy drill dist monitoring chart sim mutants bench bench-peers prove prove-teleport
-.PHONY: bench-far bench-scaling figures soak schema images book workflows prove-lab chaos terraform
+.PHONY: bench-far bench-scaling figures soak schema images book workflows prove-lab chaos terraform fuzz
 
 help: ## lists the targets
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):.*## /  make \1\t/' | expand -t 24
@@ -96,6 +98,10 @@ chaos: servers-long ## COUNT=300 random sequences of disasters, and ROUTINE=100 
 
 mutants: servers ## breaks rules of the engine and of DynamoDB streams, one at a time; a test of the gate must fail each time
 	@scripts/mutants.sh
+
+fuzz: ## feeds hostile bytes to each parser, for SECONDS_EACH=600 (FUZZ="pgoutput configuration" runs only these)
+	@scripts/needs.sh build fuzz
+	@SECONDS_EACH=$(SECONDS_EACH) scripts/fuzz.sh $(FUZZ)
 
 bench: ## engine throughput and delay from commit to visible (BENCH="kafka recordings" runs others of scripts/bench.sh)
 	@scripts/bench.sh $(or $(BENCH),own)

@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
 # Installs what is missing for a build ("build"), for the gate ("servers"), for the long tier beside those ("long"), or
 # for the tests of the status page ("browser"), the alert rules ("monitoring"), the Debian package ("packages") and Azure
-# ("azure"), AWS ("aws") and the Terraform module ("terraform"), or for the benchmark of a move ("peers"). Changes nothing
-# if nothing is missing.
+# ("azure"), AWS ("aws") and the Terraform module ("terraform"), or for the benchmark of a move ("peers") or the fuzzers
+# ("fuzz"). Changes nothing if nothing is missing.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -105,6 +105,7 @@ for part in "$@"; do
       need_venv
       ;;
     terraform) need jq jq ;;
+    fuzz) need c++ g++ ;;
     browser)
       need chromedriver chromium chromium-driver
       /usr/bin/python3 -c 'import selenium' 2>/dev/null || missing+=(python3-selenium)

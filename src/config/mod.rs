@@ -8,6 +8,8 @@
 mod backup;
 mod endpoints;
 mod filter_rules;
+#[cfg(any(test, feature = "fuzzing"))]
+pub mod fuzzing;
 mod memory_budget;
 mod notify;
 mod objects;

@@ -37,12 +37,7 @@ pub(crate) async fn between(src: &str, dst: &str) -> Result<Config> {
         None => Box::pin(recognise(&src)).await?,
     };
 
-    let text = |text: String| node(YamlValue::Text(text));
-    let tree = map([
-        ("name", text(name)),
-        ("src", src.keys(PipelineSide::Source, dataset)?),
-        ("dst", dst.keys(PipelineSide::Sink, dataset)?),
-    ]);
+    let tree = pipeline_keys(name, &src, &dst, dataset)?;
     let config = read_tree(
         ConfigCollector::default(),
         &generated(ORIGIN, empty()?.timing),
@@ -52,6 +47,20 @@ pub(crate) async fn between(src: &str, dst: &str) -> Result<Config> {
         state_dir,
         ..config
     })
+}
+
+/// Returns the keys that a file would have for the pipeline `name`.
+pub(super) fn pipeline_keys(
+    name: String,
+    src: &UriSide,
+    dst: &UriSide,
+    dataset: DatasetKind,
+) -> Result<YamlNode> {
+    Ok(map([
+        ("name", node(YamlValue::Text(name))),
+        ("src", src.keys(PipelineSide::Source, dataset)?),
+        ("dst", dst.keys(PipelineSide::Sink, dataset)?),
+    ]))
 }
 
 /// Returns a pipeline that only reads `src`.

@@ -19,12 +19,12 @@ use aws_lc_rs::{digest, hmac};
 use driftless_core::error::{Error, Result};
 use driftless_core::yaml::SecretString;
 
-use crate::format::{OBJECT_BYTES, ObjectManifest};
+use crate::format::{LINES_MAX, OBJECT_BYTES, ObjectManifest};
 
 /// The tag of the manifest's stanza. Its arguments are the version of the format, the manifest and the signatures.
 /// A body would be cut into lines, and the library parses a header anew for each line.
 const TAG: &str = "driftless";
-const VERSION: &str = "1";
+pub(crate) const VERSION: &str = "1";
 /// LIMIT: bytes of a header. A manifest takes 2 KiB, each earlier timeline 400 bytes, and each recipient 170.
 pub(crate) const HEADER_BYTES: u64 = 32 << 10;
 /// LIMIT: recipients that fit into a header.
@@ -115,6 +115,9 @@ impl BackupKeyring {
         lines: &[u8],
     ) -> Result<Vec<u8>> {
         let seal = || {
+            if lines.len() as u64 > LINES_MAX {
+                return Err(io::Error::other("its lines are too large for a reader"));
+            }
             let packed = zstd::bulk::compress(lines, 1)?;
             let body = serde_json::to_vec(&ObjectManifest {
                 name: name.to_owned(),
@@ -182,15 +185,7 @@ impl BackupKeyring {
         if !signatures.iter().flat_map(hex::decode).any(is_ours) {
             return Ok(None);
         }
-        let unknown = || {
-            Error::config(
-                "cannot read the backup: a newer version of driftless has written it; use that",
-            )
-        };
-        let manifest: ObjectManifest = serde_json::from_slice(&body)
-            .ok()
-            .filter(|_| version == VERSION)
-            .ok_or_else(unknown)?;
+        let manifest = decode_manifest(version, &body)?;
         let size = (head.len() - rest.len()) as u64 + payload_bytes(manifest.size);
         Ok(Some((manifest, size)))
     }
@@ -206,14 +201,36 @@ impl BackupKeyring {
             .read_to_end(&mut packed)
             .ok()?;
 
-        // A buffer that grows leaves three times its size with the allocator.
-        let size = zstd::zstd_safe::get_frame_content_size(&packed)
-            .ok()?
-            .unwrap_or(0);
-        let mut lines = Vec::with_capacity(usize::try_from(size).ok()?.min(4 * OBJECT_BYTES));
-        zstd::stream::copy_decode(&packed[..], &mut lines).ok()?;
-        Some(lines)
+        unpack(&packed)
     }
+}
+
+/// Decodes the `body` of an authentic manifest.
+pub(crate) fn decode_manifest(version: &str, body: &[u8]) -> Result<ObjectManifest> {
+    let unknown = || {
+        Error::config(
+            "cannot read the backup: a newer version of driftless has written it; use that",
+        )
+    };
+    serde_json::from_slice(body)
+        .ok()
+        .filter(|_| version == VERSION)
+        .filter(ObjectManifest::is_in_range)
+        .ok_or_else(unknown)
+}
+
+/// Returns the lines in the decrypted payload of an object; `None` if it is damaged.
+pub(crate) fn unpack(packed: &[u8]) -> Option<Vec<u8>> {
+    // A writer always declares the size. Without a limit, each 32 KiB of a payload could become 1 GiB.
+    let size = zstd::zstd_safe::get_frame_content_size(packed)
+        .ok()?
+        .filter(|size| *size <= LINES_MAX)?;
+
+    // A buffer that grows leaves three times its size with the allocator.
+    let mut lines = Vec::with_capacity(usize::try_from(size).ok()?.min(4 * OBJECT_BYTES));
+    let decoder = zstd::Decoder::with_buffer(packed).ok()?;
+    let unpacked = io::copy(&mut decoder.take(size + 1), &mut lines).ok()?;
+    (unpacked == size).then_some(lines)
 }
 
 /// Returns what age makes of so many `bytes`: it adds a tag of 16 to each 64 KiB.
@@ -248,5 +265,21 @@ impl age::Identity for ManifestStanza {
             }));
         }
         None
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_payload_unpacks_only_to_the_size_that_it_declares() {
+        let packed = zstd::bulk::compress(b"lines", 1).unwrap();
+        assert_eq!(unpack(&packed).unwrap(), b"lines");
+        assert_eq!(unpack(&zstd::bulk::compress(b"", 1).unwrap()).unwrap(), b"");
+
+        assert_eq!(unpack(&packed.repeat(2)), None);
+        let undeclared = zstd::stream::encode_all(&b"lines"[..], 1).unwrap();
+        assert_eq!(unpack(&undeclared), None);
     }
 }

@@ -20,6 +20,10 @@ const ENDING: &str = ".jsonl.zst.age";
 const TIME: &str = "%Y%m%dT%H%M%SZ";
 /// LIMIT: an object is closed once its lines have this many bytes. A few objects are in memory at a time.
 pub(crate) const OBJECT_BYTES: usize = 4 << 20;
+/// LIMIT: bytes of an object's lines, which a large row takes beyond [`OBJECT_BYTES`]. A row of 1 GiB fits, in base64.
+pub(crate) const LINES_MAX: u64 = 2 << 30;
+/// LIMIT: the number of an entry has twelve digits in its name. No index, and no object's size in bytes, has more.
+const NUMBER_MAX: u64 = 999_999_999_999;
 
 /// What an object says of itself. It is authenticated, but not encrypted, and has no key or value.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -30,6 +34,23 @@ pub(crate) struct ObjectManifest {
     pub(crate) size: u64,
     /// `None` for a part of a snapshot.
     pub(crate) entry: Option<LogEntryManifest>,
+}
+
+impl ObjectManifest {
+    /// Whether a writer can have got to its numbers. Then adding to them never overflows.
+    pub(crate) fn is_in_range(&self) -> bool {
+        let mut numbers = vec![self.size];
+        if let Some(entry) = &self.entry {
+            numbers.extend([entry.number, entry.index]);
+
+            let finished = entry.snapshot.as_ref().map(|snapshot| snapshot.start);
+            let begun = entry.resume.as_ref().and_then(|resume| resume.start);
+            for start in finished.into_iter().chain(begun) {
+                numbers.extend([start.number, start.index]);
+            }
+        }
+        numbers.into_iter().all(|number| number <= NUMBER_MAX)
+    }
 }
 
 /// The manifest of an entry.

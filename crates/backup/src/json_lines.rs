@@ -22,6 +22,8 @@ use crate::format::{OBJECT_BYTES, SavedFile};
 
 /// LIMIT: bytes of a decoded batch. The allocator reuses buffers of this size at once.
 const BATCH_BYTES: usize = 240 << 10;
+/// LIMIT: tables of a decoded batch. A batch cannot name more than 65 536.
+const BATCH_TABLES: usize = 1_024;
 
 #[derive(Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -335,8 +337,9 @@ impl BackupLineDecoder {
             if let Some((name, Base64Bytes(shape))) = line.table.take() {
                 table = self.table(SourceTable { name, shape });
             }
-            let continued = (batch.bytes() >= BATCH_BYTES && line.op != BackupLineKind::Commit)
-                .then(|| batch.partition.clone());
+            let is_full = batch.bytes() >= BATCH_BYTES || batch.tables().len() >= BATCH_TABLES;
+            let continued =
+                (is_full && line.op != BackupLineKind::Commit).then(|| batch.partition.clone());
             if let Some(partition) = line.partition.take().map(PartitionId::new).or(continued) {
                 batches.extend(self.finish(std::mem::take(&mut batch)));
                 batch.begin(
@@ -407,6 +410,18 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+
+    #[test]
+    fn rows_of_many_tables_are_spread_over_batches() {
+        let line = |table| format!(r#"{{"op":"clear","key":"","table":["{table}",""]}}"#);
+        let lines: String = (0..1_500).map(line).collect();
+
+        let (batches, _) = BackupLineDecoder::default()
+            .decode(lines.as_bytes())
+            .unwrap();
+        let tables: Vec<_> = batches.iter().map(|batch| batch.tables().len()).collect();
+        assert_eq!(tables, [1_024, 476]);
+    }
 
     proptest! {
         #[test]

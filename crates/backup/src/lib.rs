@@ -25,6 +25,8 @@ mod download;
 mod download_plan;
 mod encryption;
 mod format;
+#[cfg(any(test, feature = "fuzzing"))]
+pub mod fuzzing;
 mod inspect;
 mod json_lines;
 mod objects;

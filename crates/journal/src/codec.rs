@@ -46,6 +46,8 @@ use driftless_core::model::{Checkpoint, PartitionId, Position, UnixMicros};
 const CONFIG: Configuration<LittleEndian, Fixint, NoLimit> = bincode::config::legacy();
 /// LIMIT: larger ordinals are refused, so that adding to an ordinal never overflows.
 const ORDINAL_MAX: u64 = 1 << 62;
+/// LIMIT: the same for the sequence of a frame, and for the number of a snapshot.
+pub(crate) const NUMBER_MAX: u64 = 1 << 62;
 
 /// The values of a record's first byte, which says what kind of record it is.
 pub(crate) mod kind {
@@ -174,6 +176,14 @@ pub(crate) fn take<'a, T: BorrowDecode<'a, ()>>(bytes: &mut &'a [u8]) -> Result<
         .get(used..)
         .ok_or_else(|| Error::corrupt("a record is incomplete"))?;
     Ok(value)
+}
+
+/// Returns the sequence or the number of a snapshot that a record holds, unless no writer can have got that far.
+pub(crate) fn checked_number(number: u64) -> Result<u64> {
+    if number > NUMBER_MAX {
+        return Err(Error::corrupt("a record has an impossible number"));
+    }
+    Ok(number)
 }
 
 pub(crate) fn put_texts(out: &mut Vec<u8>, texts: &[String]) {

@@ -1,4 +1,4 @@
-//! An in-memory disk for tests, which can become full, fail, block and lose power. Compiled for tests only.
+//! An in-memory disk for tests, which can become full, fail, block and lose power. Compiled for tests and fuzzing only.
 
 use std::collections::BTreeMap;
 use std::io;

@@ -42,7 +42,7 @@
 use driftless_core::error::{Error, Result};
 use driftless_core::model::UnixMicros;
 
-use crate::codec::{put, take};
+use crate::codec::{NUMBER_MAX, put, take};
 
 /// The version of the format that this program writes, and the only one that it can read.
 pub(crate) const VERSION: u16 = 1;
@@ -256,7 +256,8 @@ impl FrameHead {
         let sane = flags <= PACKED
             && length as usize <= PAYLOAD_MAX
             && records as usize <= RECORDS_MAX
-            && sequence > settled;
+            && sequence > settled
+            && sequence <= NUMBER_MAX;
         let packed = flags & PACKED != 0;
         sane.then_some(Self {
             length,

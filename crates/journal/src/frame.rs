@@ -15,6 +15,8 @@ const PACK_MIN: usize = 256;
 const LEVEL: i32 = 1;
 /// LIMIT: if a frame does not shrink, skip compression for this many frames. That saves time on incompressible data.
 const PAUSE: u32 = 8;
+/// The most that zstd can make of one byte: a block takes at least 4 bytes, and holds at most 128 KiB (RFC 8878).
+const RATIO_MAX: usize = 32 << 10;
 
 /// Turns records into the frames of one segment.
 pub(crate) struct FrameEncoder {
@@ -136,6 +138,9 @@ impl FrameDecoder {
         if !head.packed {
             out.extend_from_slice(plain);
             return out.len() == length;
+        }
+        if length > plain.len().saturating_mul(RATIO_MAX) {
+            return false;
         }
         out.reserve(length);
         self.unpacker

@@ -32,12 +32,15 @@ mod damage_tests;
 mod disk;
 mod durable_offset;
 mod encryption;
-#[cfg(test)]
+#[cfg(any(test, feature = "fuzzing"))]
+#[cfg_attr(not(test), expect(dead_code, reason = "only the tests make it fail"))]
 mod faulty_disk;
 mod format;
 mod frame;
 #[cfg(test)]
 mod fuzz_tests;
+#[cfg(any(test, feature = "fuzzing"))]
+pub mod fuzzing;
 #[cfg(test)]
 mod golden_tests;
 mod inspect;

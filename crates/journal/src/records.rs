@@ -13,8 +13,8 @@ use driftless_core::model::{
 
 use crate::batch_pieces::BatchPiece;
 use crate::codec::{
-    JournalSnapshot, RunHead, StoredPosition, StoredResumePoint, StoredRow, TableDefinition, kind,
-    put, put_checkpoint, put_texts, take, take_checkpoint, take_texts,
+    JournalSnapshot, RunHead, StoredPosition, StoredResumePoint, StoredRow, TableDefinition,
+    checked_number, kind, put, put_checkpoint, put_texts, take, take_checkpoint, take_texts,
 };
 use crate::segment_index::SegmentIndex;
 use crate::snapshot_coverage::SnapshotCoverage;
@@ -433,7 +433,7 @@ pub(crate) fn decode(
             let mut state = JournalState {
                 reached,
                 latest,
-                last_snapshot,
+                last_snapshot: checked_number(last_snapshot)?,
                 snapshots: Vec::new(),
             };
             for _ in 0..count {
@@ -458,7 +458,7 @@ pub(crate) fn decode(
         kind::BEGAN => {
             let (snapshot, at) = take(rest)?;
             JournalRecord::Note(JournalNote::Began {
-                snapshot,
+                snapshot: checked_number(snapshot)?,
                 at,
                 head: take_checkpoint(rest)?,
             })
@@ -571,13 +571,16 @@ impl ChangeRun {
                 self.points_left -= 1;
                 point = self.resume_point(records)?;
             }
-            if self.row == self.rows || (batch.bytes() >= fill && !batch.is_empty()) {
+            if self.row == self.rows {
                 break;
             }
             if *batch.upto() == Position::End {
                 return Err(Error::corrupt(
                     "a change comes after the end of its partition",
                 ));
+            }
+            if batch.bytes() >= fill && !batch.is_empty() {
+                break;
             }
             fill_row(&take(&mut bytes)?, tables, batch)?;
             self.row += 1;

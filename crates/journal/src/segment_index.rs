@@ -9,7 +9,7 @@ use bincode::{BorrowDecode, Encode};
 use driftless_core::error::Result;
 use driftless_core::model::UnixMicros;
 
-use crate::codec::{kind, put, take};
+use crate::codec::{checked_number, kind, put, take};
 use crate::records::{self, DefinedTables, JournalRecord};
 use crate::segment_reader::{SegmentReadResult, SegmentReader};
 use crate::{JournalDisk, JournalKeyring};
@@ -79,7 +79,12 @@ impl SegmentIndex {
 
     pub(crate) fn decode(bytes: &mut &[u8]) -> Result<Self> {
         let (has_clock_step, count): (bool, u32) = take(bytes)?;
-        let stretches = (0..count).map(|_| take(bytes)).collect::<Result<_>>()?;
+        let mut stretches = Vec::new();
+        for _ in 0..count {
+            let stretch: QuietStretch = take(bytes)?;
+            checked_number(stretch.frames.end)?;
+            stretches.push(stretch);
+        }
         Ok(Self {
             has_clock_step,
             stretches,

@@ -8,6 +8,7 @@
 
 use driftless_core::error::{Error, Result};
 
+use crate::codec::NUMBER_MAX;
 use crate::disk::{DiskFile, JournalDisk};
 use crate::durable_offset::DurableOffset;
 use crate::encryption::JournalKeyring;
@@ -357,6 +358,13 @@ pub(crate) fn segments(disk: &dyn JournalDisk) -> Result<Vec<u64>> {
         .filter_map(|name| segment_first(name))
         .collect();
     found.sort_unstable();
+
+    if let Some(first) = found.iter().find(|first| !(1..=NUMBER_MAX).contains(first)) {
+        return Err(Error::corrupt(format!(
+            "cannot read the journal: no segment can have the name {}; move that file out of the folder",
+            segment_name(*first)
+        )));
+    }
     Ok(found)
 }
 

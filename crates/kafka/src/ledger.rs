@@ -36,6 +36,11 @@ pub(crate) struct RecordSerial {
 }
 
 impl RecordSerial {
+    /// Whether it fits into the digits of a position. Otherwise positions would not sort like their records.
+    pub(crate) fn is_in_range(self) -> bool {
+        self.epoch < 10_u64.pow(17) && self.sequence < 10_u64.pow(15)
+    }
+
     pub(crate) fn bytes(self) -> [u8; 16] {
         (u128::from(self.epoch) << 64 | u128::from(self.sequence)).to_be_bytes()
     }
@@ -73,6 +78,7 @@ impl PartitionPosition {
             serial,
             offset: offset.parse().ok()?,
         })
+        .filter(|_| serial.is_in_range())
     }
 }
 
@@ -127,7 +133,8 @@ impl CaptureState {
                 error
             }
         })?;
-        if state.ends.is_empty() || state.ends.len() != state.starts.len() {
+        let is_in_range = state.ends.iter().all(|end| end.serial.is_in_range());
+        if state.ends.is_empty() || state.ends.len() != state.starts.len() || !is_in_range {
             Err(broken())
         } else {
             Ok(state)

@@ -26,6 +26,8 @@
 mod connect;
 mod convert;
 mod endpoint;
+#[cfg(any(test, feature = "fuzzing"))]
+pub mod fuzzing;
 mod ledger;
 mod partition;
 mod record_format;

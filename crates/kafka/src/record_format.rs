@@ -184,7 +184,7 @@ fn longest(values: &[Value]) -> Option<(usize, &str)> {
         .max_by_key(|(_, text)| text.len())
 }
 
-fn damaged() -> Error {
+pub(crate) fn damaged() -> Error {
     Error::corrupt("the record is damaged; capture into a new topic")
 }
 

@@ -18,9 +18,9 @@ use rdkafka::message::BorrowedMessage;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 
-use crate::ledger::{PartitionPosition, TableId};
+use crate::ledger::{CaptureState, PartitionPosition, TableId};
 use crate::partition::PartitionHandle;
-use crate::record_format::{RecordEffect, RecordHeader};
+use crate::record_format::{RecordEffect, RecordHeader, damaged};
 use crate::record_seal::{RecordSealer, UnsealedRecord};
 use crate::row_index::TopicRowIndex;
 use crate::topic::reader::{
@@ -99,7 +99,7 @@ impl Source for KafkaSource {
 }
 
 /// Turns the records of a partition into batches. All methods block.
-struct PartitionFollower {
+pub(crate) struct PartitionFollower {
     partition: Arc<PartitionHandle>,
     id: PartitionId,
     metadata: CaptureMetadata,
@@ -125,12 +125,27 @@ impl PartitionFollower {
         from: &Checkpoint,
         prefetch: usize,
     ) -> Result<(Self, PartitionReader)> {
-        let topic = &partition.topic;
         let state = partition.state()?;
+        let metadata = partition.topic.cached();
+        let follower = Self::new(partition, &state, metadata, from)?;
+
+        let PartitionHandle { topic, index, .. } = &*follower.partition;
+        let start = [(i32::from(*index), follower.log_position.offset)];
+        let reader = PartitionReader::open(&topic.cluster, &topic.options.topic, &start, prefetch)?;
+        Ok((follower, reader))
+    }
+
+    /// Creates a follower that expects the first record after `from`.
+    pub(crate) fn new(
+        partition: Arc<PartitionHandle>,
+        state: &CaptureState,
+        mut metadata: CaptureMetadata,
+        from: &Checkpoint,
+    ) -> Result<Self> {
+        let topic = &partition.topic;
         let id = state.partition(partition.index);
         let sent = from.get(&id).clone();
         let log_position = PartitionPosition::of(&sent).ok_or_else(|| replaced(topic))?;
-        let mut metadata = topic.cached();
         let tables = store::tables(topic, &mut metadata)?;
         let prepared = tables
             .iter()
@@ -138,29 +153,20 @@ impl PartitionFollower {
             .chain(from.stale_tables())
             .map(str::to_owned)
             .collect();
-        let start = [(i32::from(partition.index), log_position.offset)];
-        let reader = PartitionReader::open(&topic.cluster, &topic.options.topic, &start, prefetch)?;
-        let skip = sent.ordinal();
-        let table = None;
-        let scratch = Vec::new();
-        let seal = topic.seal(&state);
-        let plain = Vec::new();
-        Ok((
-            Self {
-                partition,
-                id,
-                metadata,
-                prepared,
-                log_position,
-                sent,
-                skip,
-                table,
-                scratch,
-                seal,
-                plain,
-            },
-            reader,
-        ))
+
+        Ok(Self {
+            seal: topic.seal(state),
+            skip: sent.ordinal(),
+            partition,
+            id,
+            metadata,
+            prepared,
+            log_position,
+            sent,
+            table: None,
+            scratch: Vec::new(),
+            plain: Vec::new(),
+        })
     }
 
     /// Sends batches to `out` until its receiver is gone.
@@ -239,13 +245,17 @@ impl PartitionFollower {
         Ok(())
     }
 
-    fn accept(
+    /// Adds a record whose serial is above that of the last one.
+    pub(crate) fn accept(
         &mut self,
         record: &UnsealedRecord<'_>,
         offset: i64,
         batch: &mut ChangeBatch,
     ) -> Result<()> {
         let header = RecordHeader::decode(record.header)?;
+        if !record.serial.is_in_range() {
+            return Err(damaged());
+        }
         if record.serial.sequence != self.log_position.serial.sequence + 1 {
             return Err(self.removed());
         }

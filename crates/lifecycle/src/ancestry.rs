@@ -216,7 +216,7 @@ impl TimelineTree {
 
     /// Returns when the cluster had left the parent of `fork` for other timelines, if it had.
     fn detour_before(&self, fork: &ForkPoint) -> Option<Timestamp> {
-        let between = self.number(fork.parent) + 1..fork.number;
+        let between = self.number(fork.parent).saturating_add(1)..fork.number;
         let skipped = self
             .forks
             .values()

@@ -8,6 +8,8 @@
 //! does the same for every order of commands, crashes and faults.
 
 mod ancestry;
+#[cfg(any(test, feature = "fuzzing"))]
+pub mod fuzzing;
 mod record;
 mod refusal;
 mod site;

@@ -18,6 +18,8 @@ use crate::table_shape::{ColumnShape, TableShapeCache};
 
 const JSONB: u32 = 3802;
 const NUMERIC: u32 = 1700;
+/// LIMIT: dimensions of an array, PostgreSQL's `MAXDIM`. Each is one more level of JSON, and of the stack.
+const DIMENSIONS_MAX: usize = 6;
 
 /// The object ids of a type and of its array type, and how its values are shown.
 const TYPES: &[(u32, u32, ColumnType)] = &[
@@ -185,6 +187,12 @@ fn of_binary(kind: ColumnType, oid: u32, value: &[u8]) -> Option<Json> {
         ColumnType::ZonedTimestamp => zoned(int64()?)?.into(),
         ColumnType::List(element) => {
             let array = postgres_protocol::types::array_from_sql(value).ok()?;
+            // `collect` allocates for as many elements as the header claims. Each takes at least four bytes.
+            let (elements, _) = array.values().size_hint();
+            if elements > value.len() / 4 || array.dimensions().count().ok()? > DIMENSIONS_MAX {
+                return None;
+            }
+
             let one = |value: Option<&[u8]>| {
                 Ok(value.and_then(|value| of_binary(*element, array.element_type(), value)))
             };
@@ -360,6 +368,19 @@ fn numeric(value: &[u8]) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_array_has_at_most_six_dimensions() {
+        let shown = |dimensions: i32| {
+            let mut words = vec![dimensions, 0, 23];
+            words.extend([1, 1].repeat(dimensions as usize));
+            words.extend([4, 7]);
+            let value: Vec<_> = words.into_iter().flat_map(i32::to_be_bytes).collect();
+            of_binary(ColumnType::List(&ColumnType::Int32), 1007, &value)
+        };
+        assert_eq!(shown(6).unwrap().to_string(), "[[[[[[7]]]]]]");
+        assert_eq!(shown(7), None);
+    }
 
     #[test]
     fn a_numeric_keeps_all_its_digits() {

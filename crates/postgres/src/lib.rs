@@ -33,6 +33,8 @@ mod destination;
 mod endpoint;
 pub mod errors;
 mod fingerprint;
+#[cfg(any(test, feature = "fuzzing"))]
+pub mod fuzzing;
 pub mod kv_row;
 pub mod ledger;
 mod options;

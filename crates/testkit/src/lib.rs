@@ -23,6 +23,7 @@ pub mod dynamodb_attributes;
 pub mod etcd;
 pub mod etcd_backend;
 pub mod firestore;
+pub mod fuzz_corpus;
 #[cfg(feature = "kafka")]
 pub mod kafka;
 pub mod latency_link;

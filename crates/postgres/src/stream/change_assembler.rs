@@ -172,6 +172,13 @@ impl ChangeAssembler {
                 }
             }
             PgoutputMessage::Truncate(oids) => {
+                let is_followed = |oid: &u32| matches!(relations.get(*oid), Ok(Some(_)));
+                let count = oids.oids().filter(is_followed).count();
+                if batch.tables().len() + count > usize::from(u16::MAX) {
+                    return Err(Error::rejected(format!(
+                        "cannot read the PostgreSQL stream: one TRUNCATE empties {count} tables, more than a batch holds"
+                    )));
+                }
                 for oid in oids.oids() {
                     if let Some(followed) = relations.get(oid)? {
                         let table = batch.table(&followed.table);

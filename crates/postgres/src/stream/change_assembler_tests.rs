@@ -418,3 +418,15 @@ fn text_rows_of_kv_become_binary_rows() {
         [&first[..], &second]
     );
 }
+
+#[test]
+fn truncate_of_more_tables_than_a_batch_holds_is_an_error() {
+    let count: u32 = 1 << 16;
+    let oids = TABLE.to_be_bytes().repeat(count as usize);
+    let truncate = [&b"T"[..], &count.to_be_bytes(), &[0], &oids].concat();
+
+    let mut bench = Bench::from(&Position::Start);
+    bench.assembler.open(5).unwrap();
+    let error = bench.send(&truncate).unwrap_err();
+    assert!(error.to_string().contains("65536 tables"), "{error}");
+}

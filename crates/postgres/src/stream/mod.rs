@@ -14,6 +14,8 @@
 
 pub(crate) mod catalog_reader;
 mod change_assembler;
+#[cfg(any(test, feature = "fuzzing"))]
+pub(crate) mod fuzzing;
 pub(crate) mod receiver;
 pub(crate) mod receiver_link;
 mod relations;
