@@ -20,7 +20,7 @@ SEEDS ?= 1000
 SECONDS_EACH ?= 600
 
 .PHONY: help demo test test-long servers servers-long lint fmt tidy drill dist monitoring chart sim mutants bench bench-peers prove prove-teleport
-.PHONY: bench-far bench-scaling figures soak schema images book workflows prove-lab chaos terraform fuzz
+.PHONY: bench-far bench-scaling figures soak schema images book workflows prove-lab chaos terraform fuzz fixtures
 
 help: ## lists the targets
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):.*## /  make \1\t/' | expand -t 24
@@ -65,6 +65,9 @@ dist: ## an archive with the program and a Debian package with its service, in t
 schema: ## writes the JSON Schema of the configuration, the table of kinds, and the snapshots of messages (needs jq)
 	DRIFTLESS_WRITE_SCHEMA=1 $(CARGO) test --locked --quiet --workspace --lib --test it -- schema_tests catalog::tests snapshot_tests their_snapshot
 	@scripts/chart.sh update
+
+fixtures: servers-long ## writes what this version stores into tests/fixtures, for a release; refuses a version that is there
+	DRIFTLESS_WRITE_FIXTURES=1 $(CARGO) test --locked --workspace --test it formats::writer -- --ignored
 
 images: ## makes the README's screenshot and recording
 	@scripts/needs.sh build browser

@@ -34,7 +34,8 @@ log=$(mktemp)
 trap 'rm -f "$log"' EXIT
 status=0
 # The test harness reports times only to a compiler that allows unstable options. This allows them to the tests alone.
-timed=(--config 'target."cfg(unix)".runner = ["env", "RUSTC_BOOTSTRAP=1"]' -- -Zunstable-options --report-time)
+timed=(--config 'target."cfg(unix)".runner = ["env", "RUSTC_BOOTSTRAP=1"]' --config 'build.rustdoc = "scripts/rustdoc.sh"')
+timed+=(-- -Zunstable-options --report-time)
 "${tests[@]}" "${timed[@]}" "${chosen[@]}" 2>&1 | tee "$log" || status=$?
 
 echo "the ten slowest tests:"

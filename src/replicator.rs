@@ -37,7 +37,7 @@ use crate::verdict::ProtectionVerdict;
 /// Checks, copies, runs, verifies and promotes the pipelines of a [`Config`]. Cheap to clone.
 ///
 /// It needs tokio's multi-threaded runtime. It prints nothing and serves no port: logs go to `tracing`, and metrics to
-/// `metrics`. An error's [`crate::Fault`] says how to react.
+/// `metrics`. An error's [`crate::ErrorKind`] says how to react.
 #[derive(Clone, Debug)]
 pub struct Replicator {
     /// The configuration as it was given.
@@ -51,6 +51,23 @@ impl Replicator {
     ///
     /// # Errors
     /// Config, if the configuration contradicts itself.
+    ///
+    /// # Examples
+    /// ```
+    /// use std::sync::Arc;
+    ///
+    /// use driftless::sqlite::SqliteOptions;
+    /// use driftless::{Config, PipelineConfig, Replicator};
+    ///
+    /// let src = Arc::new(SqliteOptions::new("/var/lib/teleport/backend"));
+    /// let dst = Arc::new(SqliteOptions::new("/mnt/replica"));
+    /// let mut config = Config::new([PipelineConfig::new("cluster", src, dst)]);
+    /// config.state_dir = "/var/lib/driftless".into();
+    ///
+    /// let replicator = Replicator::new(config)?;
+    /// assert_eq!(replicator.config().names(), ["cluster"]);
+    /// # Ok::<(), driftless::Error>(())
+    /// ```
     pub fn new(mut config: Config) -> Result<Self> {
         config.check()?;
         let config = Arc::new(config);
@@ -129,6 +146,27 @@ impl Replicator {
     }
 
     /// Looks for everything that would keep a pipeline from running. Changes nothing.
+    ///
+    /// # Examples
+    /// ```
+    /// # use std::sync::Arc;
+    /// # use driftless::{Config, PipelineConfig, Replicator, sqlite::SqliteOptions};
+    /// # use driftless_testkit::teleport::{SqliteDb, items};
+    /// use driftless::FindingSeverity;
+    ///
+    /// # #[tokio::main]
+    /// # async fn main() -> driftless::Result<()> {
+    /// # let folder = tempfile::tempdir().unwrap();
+    /// # SqliteDb::create(folder.path().join("src"), &items(5));
+    /// # let [src, dst] = ["src", "dst"].map(|name| Arc::new(SqliteOptions::new(folder.path().join(name))));
+    /// # let mut config = Config::new([PipelineConfig::new("cluster", src, dst)]);
+    /// # config.state_dir = folder.path().join("state");
+    /// # let replicator = Replicator::new(config)?;
+    /// let findings = replicator.oriented().await?.check().await;
+    /// assert!(findings.iter().all(|found| found.severity != FindingSeverity::Error));
+    /// # Ok(())
+    /// # }
+    /// ```
     pub async fn check(&self) -> Vec<CheckResult> {
         let jobs = self.jobs();
         let mut all = Vec::new();
@@ -148,6 +186,30 @@ impl Replicator {
     ///
     /// # Errors
     /// The first of [`PipelineJob::copy`].
+    ///
+    /// # Examples
+    /// ```
+    /// # use std::sync::Arc;
+    /// # use driftless::{Config, PipelineConfig, Replicator, sqlite::SqliteOptions};
+    /// # use driftless_testkit::teleport::{SqliteDb, items};
+    /// use driftless::{CancellationToken, VerifyOptions};
+    ///
+    /// # #[tokio::main]
+    /// # async fn main() -> driftless::Result<()> {
+    /// # let folder = tempfile::tempdir().unwrap();
+    /// # SqliteDb::create(folder.path().join("src"), &items(5));
+    /// # let [src, dst] = ["src", "dst"].map(|name| Arc::new(SqliteOptions::new(folder.path().join(name))));
+    /// # let mut config = Config::new([PipelineConfig::new("cluster", src, dst)]);
+    /// # config.state_dir = folder.path().join("state");
+    /// # let replicator = Replicator::new(config)?;
+    /// let copied = replicator.copy(&CancellationToken::new()).await?;
+    /// assert!(copied[0].written > 0);
+    ///
+    /// let compared = replicator.verify(VerifyOptions::default()).await?;
+    /// assert!(compared[0].equal);
+    /// # Ok(())
+    /// # }
+    /// ```
     pub async fn copy(&self, stop: &CancellationToken) -> Result<Vec<CloneReport>> {
         let mut all = Vec::new();
         for job in self.oriented_to_write().await?.replicas()? {
@@ -162,6 +224,36 @@ impl Replicator {
     ///
     /// # Errors
     /// The first error that ended a pipeline, once all have failed.
+    ///
+    /// # Examples
+    /// ```
+    /// # use std::sync::Arc;
+    /// # use driftless::{Config, PipelineConfig, Replicator, sqlite::SqliteOptions};
+    /// # use driftless_testkit::teleport::{SqliteDb, items};
+    /// use std::time::Duration;
+    ///
+    /// use driftless::{CancellationToken, PipelineState};
+    ///
+    /// # #[tokio::main]
+    /// # async fn main() -> driftless::Result<()> {
+    /// # let folder = tempfile::tempdir().unwrap();
+    /// # SqliteDb::create(folder.path().join("src"), &items(5));
+    /// # let [src, dst] = ["src", "dst"].map(|name| Arc::new(SqliteOptions::new(folder.path().join(name))));
+    /// # let mut config = Config::new([PipelineConfig::new("cluster", src, dst)]);
+    /// # config.state_dir = folder.path().join("state");
+    /// # let replicator = Replicator::new(config)?;
+    /// let stop = CancellationToken::new();
+    /// let stop_once_it_follows = async {
+    ///     while replicator.status().await.remove(0)?.state != PipelineState::Following {
+    ///         tokio::time::sleep(Duration::from_millis(50)).await;
+    ///     }
+    ///     stop.cancel();
+    ///     Ok(())
+    /// };
+    /// tokio::try_join!(replicator.run(&stop), stop_once_it_follows)?;
+    /// # Ok(())
+    /// # }
+    /// ```
     pub async fn run(&self, stop: &CancellationToken) -> Result<()> {
         self.control(self.controller()?, stop).await
     }
@@ -221,6 +313,27 @@ impl Replicator {
     }
 
     /// Says whether the cluster is protected, as far as this machine can tell.
+    ///
+    /// # Examples
+    /// ```
+    /// # use std::sync::Arc;
+    /// # use driftless::{Config, PipelineConfig, Replicator, sqlite::SqliteOptions};
+    /// # use driftless_testkit::teleport::{SqliteDb, items};
+    /// use driftless::ProtectionLevel;
+    ///
+    /// # #[tokio::main]
+    /// # async fn main() -> driftless::Result<()> {
+    /// # let folder = tempfile::tempdir().unwrap();
+    /// # SqliteDb::create(folder.path().join("src"), &items(5));
+    /// # let [src, dst] = ["src", "dst"].map(|name| Arc::new(SqliteOptions::new(folder.path().join(name))));
+    /// # let mut config = Config::new([PipelineConfig::new("cluster", src, dst)]);
+    /// # config.state_dir = folder.path().join("state");
+    /// # let replicator = Replicator::new(config)?;
+    /// // Nothing was copied yet.
+    /// assert_eq!(replicator.verdict().await.level, ProtectionLevel::Unprotected);
+    /// # Ok(())
+    /// # }
+    /// ```
     pub async fn verdict(&self) -> ProtectionVerdict {
         Box::pin(self.report()).await.0.verdict
     }
@@ -265,6 +378,9 @@ impl Replicator {
     ///
     /// # Errors
     /// The first of [`PipelineJob::verify`].
+    ///
+    /// # Examples
+    /// See [`Replicator::copy`].
     pub async fn verify(&self, options: VerifyOptions) -> Result<Vec<VerifyReport>> {
         let mut all = Vec::new();
         for job in self.replicas()? {
@@ -278,6 +394,23 @@ impl Replicator {
     /// # Errors
     /// If a replica does not answer. Config, if a cluster would get two live backends, or if the journal lacks the
     /// state.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// use driftless::{FailoverOptions, Overrides};
+    ///
+    /// # async fn example(replicator: driftless::Replicator) -> driftless::Result<()> {
+    /// let failover = replicator.prepare_failover(FailoverOptions::default()).await?;
+    ///
+    /// // Go on even if the source does not answer.
+    /// let confirmed = Overrides { source_lost: true, ..Overrides::default() };
+    /// failover.promote(confirmed, |_receipt| Ok(())).await?;
+    ///
+    /// // Later, when the old backend is back:
+    /// replicator.failback().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
     pub async fn prepare_failover(&self, options: FailoverOptions) -> Result<PreparedFailover> {
         tracing::info!(
             "asking both sides; a silent source takes {} s",
@@ -310,7 +443,7 @@ impl Replicator {
     ///
     /// # Errors
     /// If a replica does not answer. Config, if the changes leave no cluster, without
-    /// [`crate::Permissions::replace_copy`].
+    /// [`crate::Overrides::replace_copy`].
     pub async fn resume(&self) -> Result<Vec<(String, HeldChanges)>> {
         self.prepare_resume()
             .await?
@@ -360,6 +493,25 @@ impl Replicator {
     ///
     /// # Errors
     /// Config, if the history lacks that state, or if a permission is missing.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// use driftless::{Overrides, PipelineSide, RestoreOptions, RewindChoices};
+    ///
+    /// # async fn example(replicator: driftless::Replicator) -> driftless::Result<()> {
+    /// let options = RestoreOptions {
+    ///     to: PipelineSide::Source,
+    ///     at: "2026-04-01T12:10:00Z".parse().ok(),
+    ///     timeline: None,
+    ///     identity: None,
+    ///     permissions: Overrides { force: true, servers_stopped: true, ..Overrides::default() },
+    ///     choices: RewindChoices::default(),
+    /// };
+    /// let restored = replicator.restore(options).await?;
+    /// println!("{} is the primary of timeline {}", restored.primary, restored.timeline);
+    /// # Ok(())
+    /// # }
+    /// ```
     pub async fn restore(&self, options: RestoreOptions) -> Result<RestoredSite> {
         Box::pin(restore_cluster(&self.written, options)).await
     }

@@ -1,4 +1,4 @@
-# To release: set the version in Cargo.toml and in the chart, head its section of CHANGELOG.md
+# To release: set the version in Cargo.toml and in the chart, run `make fixtures`, head its section of CHANGELOG.md
 # "## VERSION (YYYY-MM-DD)", and push the tag vVERSION. A run by hand builds everything, and publishes nothing.
 # So far this workflow was only checked with actionlint: run it by hand before the first tag.
 name: release

@@ -110,7 +110,7 @@ async fn main() -> Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use driftless_testkit::conformance::{ConformanceRig, SourceWrite, pipeline};
+    use driftless_testkit::conformance::{ConformanceRig, RowKind, SourceWrite, pipeline};
     use driftless_testkit::teleport::{SqliteDb, assert_same, items, now_us};
 
     use super::*;
@@ -131,12 +131,21 @@ mod tests {
             sink,
             pipeline: pipeline(),
             write: Box::new(write),
+            rows: RowKind::Items,
             held: <[u8]>::to_vec,
             guard: Box::new(()),
         }
     }
 
-    driftless_testkit::conformance!(rig);
+    driftless_testkit::conformance!(
+        rig,
+        except {
+            staged_changes_appear_with_their_commit: "the map takes only whole commits",
+            a_staging_lane_can_keepalive_or_cannot_be_taken_over: "the map takes only whole commits",
+            commits_in_flight_land_in_order: "a commit is applied at once",
+            the_control_record_is_compare_and_set_and_outlives_pipelines: "the map cannot be promoted",
+        }
+    );
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_cluster_passes_through_unchanged() {

@@ -351,6 +351,24 @@ const MAX_OBJECT_MEMORY: u64 = 48 << 20;
 
 /// Reads and checks a configuration file. A relative `state_dir` is taken relative to the directory of the file. So
 /// commands find the running process and its journal, whatever directory they are started from.
+///
+/// # Examples
+/// ```
+/// # let folder = tempfile::tempdir().unwrap();
+/// let path = folder.path().join("clone.yaml");
+/// let yaml = "
+/// name: cluster
+/// src: { type: sqlite, path: /var/lib/teleport/backend }
+/// dst: { type: sqlite, path: /mnt/replica }
+/// state_dir: journals
+/// ";
+/// std::fs::write(&path, yaml)?;
+///
+/// let config = driftless::config::load(&path)?;
+/// assert_eq!(config.names(), ["cluster"]);
+/// assert_eq!(config.state_dir, folder.path().join("journals"));
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 pub fn load(path: &Path) -> Result<Config> {
     load_into(ConfigCollector::default(), path)
 }
@@ -443,6 +461,17 @@ fn load_into(collector: ConfigCollector, path: &Path) -> Result<Config> {
 
 /// Reads and checks the text of a configuration file, like [`load`]. `file` is the name of the file, for errors.
 /// Relative paths stay relative.
+///
+/// # Examples
+/// ```
+/// use driftless::ErrorKind;
+/// use driftless_core::yaml::ProcessEnvironment;
+///
+/// let yaml = "src: { type: sqlite, path: /a }\ndst: { type: sqlite, path: /b }\nforse: true";
+/// let error = driftless::config::parse("clone.yaml", yaml, &ProcessEnvironment).unwrap_err();
+/// assert_eq!(error.kind(), ErrorKind::Config);
+/// assert!(error.to_string().contains("forse"));
+/// ```
 pub fn parse(file: &str, text: &str, environment: &dyn ExpansionEnvironment) -> Result<Config> {
     parse_with(&BackendRegistry::default(), file, text, environment)
 }

@@ -574,10 +574,9 @@ impl DaemonController {
                 SiteName::Dst,
                 direction::refuse_one_way_cluster(&self.written, &name).err(),
             ),
-            Some(TransitionAction::Protect(primary)) => (
-                *primary,
-                Some(view.error(&Refusal::NoReplica(primary.other()))),
-            ),
+            Some(TransitionAction::Protect(primary)) => {
+                (*primary, Some(why_no_replica(view, primary.other())))
+            }
             _ => {
                 return Err(Error::bug(
                     "cannot run a pipeline: the life cycle has no work for it",
@@ -627,6 +626,17 @@ impl DaemonController {
         plan: &'a ControllerPlan,
     ) -> impl Iterator<Item = (&'a ClusterSites, &'a ClusterAssignment)> {
         self.clusters.iter().zip(&plan.assignments)
+    }
+}
+
+/// Says that `site` does not follow the primary. Adds what a person must mend there first, such as a newer format.
+fn why_no_replica(view: &ClusterView, site: SiteName) -> Error {
+    let no_replica = view.error(&Refusal::NoReplica(site));
+    match view.require_answer(site) {
+        Err(error) if error.kind() == ErrorKind::Config => {
+            Error::config(format!("{no_replica}. But {site} cannot be used: {error}"))
+        }
+        _ => no_replica,
     }
 }
 

@@ -14,6 +14,7 @@
 mod backends;
 mod backup;
 mod cli;
+mod formats;
 mod library;
 mod performance;
 mod recovery;

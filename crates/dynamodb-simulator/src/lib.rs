@@ -7,10 +7,10 @@
 //! ```
 //! # #[tokio::main(flavor = "current_thread")]
 //! # async fn main() -> std::io::Result<()> {
-//! use dynamodb_simulator::{Clock, Options, Server};
+//! use dynamodb_simulator::{SimulatorClock, SimulatorOptions, SimulatorServer};
 //!
-//! let clock = Clock::new(std::time::SystemTime::now(), 1);
-//! let server = Server::bind(([127, 0, 0, 1], 0).into(), Options::default(), clock)?;
+//! let clock = SimulatorClock::new(std::time::SystemTime::now(), 1);
+//! let server = SimulatorServer::bind(([127, 0, 0, 1], 0).into(), SimulatorOptions::default(), clock)?;
 //! let endpoint = format!("http://{}", server.address()?);
 //! tokio::spawn(server.serve());
 //! # Ok(())

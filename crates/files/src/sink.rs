@@ -272,6 +272,7 @@ impl Sink for LogSink {
                 pipeline: claim.pipeline,
                 lane: claim.lane,
                 epoch: lane.epoch,
+                highest_sent: lane.number,
             };
             Ok((lane, Box::new(writer) as Box<dyn SinkWriter>))
         })
@@ -289,9 +290,11 @@ impl Sink for LogSink {
         };
         let pipeline = pipeline.clone();
         impatient.edit(move |records| {
-            records
-                .lane(&pipeline, lane, epoch)
-                .map(|lane| lane.keepalive += 1)
+            // Only a commit tells an owner that it has lost the lane.
+            if let Ok(lane) = records.lane(&pipeline, lane, epoch) {
+                lane.keepalive += 1;
+            }
+            Ok(())
         })
     }
 
@@ -330,6 +333,8 @@ struct LogWriter {
     pipeline: PipelineId,
     lane: u16,
     epoch: u64,
+    /// The highest number of a commit that this writer was given.
+    highest_sent: u64,
 }
 
 impl SinkWriter for LogWriter {
@@ -346,9 +351,11 @@ impl SinkWriter for LogWriter {
         let pipeline = self.pipeline.clone();
         let lane = self.lane;
         let epoch = self.epoch;
+        self.highest_sent = self.highest_sent.max(commit.number);
+        let highest_sent = self.highest_sent;
         self.sink.edit(move |records| {
             let lane = records.lane(&pipeline, lane, epoch)?;
-            if CommitState::of(lane.number, commit.number, commit.number)? == CommitState::Next {
+            if CommitState::of(lane.number, commit.number, highest_sent)? == CommitState::Next {
                 sink.append(&commit.changes)?;
                 lane.number = commit.number;
                 lane.checkpoint = commit.checkpoint_after(&lane.checkpoint);

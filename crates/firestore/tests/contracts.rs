@@ -2,9 +2,11 @@
 #![allow(clippy::unwrap_used)] // A failing test panics.
 
 mod emulator {
-    use driftless_core::endpoint::{EndpointSettings as _, PipelineOptions, SourceManagement};
+    use driftless_core::endpoint::EndpointSettings as _;
     use driftless_firestore::FirestoreOptions;
-    use driftless_testkit::conformance::{ConformanceRig, SourceWrite, pipeline};
+    use driftless_testkit::conformance::{
+        ConformanceRig, RowKind, SourceWrite, pipeline, pipeline_options,
+    };
     use driftless_testkit::firestore::{FirestoreDb, bytes, id};
     use serde_json::json;
 
@@ -16,23 +18,7 @@ mod emulator {
             timing: driftless_testkit::timing::timing(),
             ..FirestoreOptions::new(&db.project, collection)
         });
-        let options = PipelineOptions {
-            name: pipeline.as_str(),
-            source: &src,
-            sink: Some(&dst),
-            state_dir: "unused".into(),
-            memory: 16 << 20,
-            parallel: 1,
-            max_retained: 0,
-            manage: SourceManagement {
-                slot: false,
-                publication: false,
-                stream: false,
-            },
-            readers: 1,
-            journaled: false,
-            heartbeat_prefix: b"",
-        };
+        let options = pipeline_options(&src, &dst, "unused".as_ref());
         let source = src.open_source(&options).unwrap();
         let sink = dst.open_sink(&options).unwrap();
         // Keys take turns in the three forms that releases of Teleport have written.
@@ -53,11 +39,19 @@ mod emulator {
             control: sink.control,
             pipeline,
             write: Box::new(move |all| db.write(all.iter().map(document))),
+            rows: RowKind::Items,
             held: <[u8]>::to_vec,
             guard: Box::new(()),
         }
     }
 
-    driftless_testkit::conformance!(rig);
+    driftless_testkit::conformance!(
+        rig,
+        except {
+            staged_changes_appear_with_their_commit: "a commit is one request",
+            a_staging_lane_can_keepalive_or_cannot_be_taken_over: "a commit is one request",
+            commits_in_flight_land_in_order: "a lane has one commit in flight",
+        }
+    );
     driftless_testkit::conformance!(@each rig, only_one_of_two_concurrent_new_pipelines_gets_the_sink);
 }

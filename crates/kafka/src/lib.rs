@@ -26,6 +26,8 @@
 mod connect;
 mod convert;
 mod endpoint;
+#[cfg(test)]
+mod fixture_tests;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzzing;
 mod ledger;

@@ -95,23 +95,30 @@ impl KafkaSink {
         self.topic.run(move |_| work(&sink, runtime))
     }
 
+    /// Fails if the topic belongs to another pipeline than that of `claim`, or holds other contents.
+    fn refuse_other_pipeline(&self, claim: &LaneClaim, metadata: &CaptureMetadata) -> Result<()> {
+        let Some(state) = &metadata.state else {
+            return Ok(());
+        };
+        let ours = contents(self.catalog.layout, self.catalog.backend);
+        let topic = &self.topic.options.topic;
+        // A topic stores the record of one pipeline, so not even slices of one pipeline can share it.
+        if let Some(writer) = &state.pipeline {
+            ledger::refuse_neighbour(claim, &format!("topic {topic}"), &writer.name)?;
+        }
+        if state.contents != ours {
+            return Err(Error::config(format!(
+                "cannot {claim}: topic {topic} holds `{}`, not `{ours}`; choose another topic",
+                state.contents
+            )));
+        }
+        Ok(())
+    }
+
     /// Checks that `claim` may take the topic, but fences no producer. Returns what it has checked.
     fn admit(&self, claim: &LaneClaim) -> Result<CaptureMetadata> {
         let metadata = self.topic.read()?;
-        if let Some(state) = &metadata.state {
-            let ours = contents(self.catalog.layout, self.catalog.backend);
-            let topic = &self.topic.options.topic;
-            // A topic stores the record of one pipeline, so not even slices of one pipeline can share it.
-            if let Some(writer) = &state.pipeline {
-                ledger::refuse_neighbour(claim, &format!("topic {topic}"), &writer.name)?;
-            }
-            if state.contents != ours {
-                return Err(Error::config(format!(
-                    "cannot {claim}: topic {topic} holds `{}`, not `{ours}`; choose another topic",
-                    state.contents
-                )));
-            }
-        }
+        self.refuse_other_pipeline(claim, &metadata)?;
         let record = metadata.record(&claim.pipeline);
         // An earlier claim of this process may have lost its response, and become visible only now.
         let own = record
@@ -146,6 +153,8 @@ impl KafkaSink {
         failpoint::reach("kafka-claim-admitted");
         let (mut transactions, metadata) =
             TransactionalProducer::begin(&self.topic, found.max_record, self.memory)?;
+        // Another pipeline may have taken the topic since `admit`.
+        self.refuse_other_pipeline(claim, &metadata)?;
         // The previous owner is fenced now, so continue even if it has committed since `admit`.
         let mut state = metadata.state.map(Arc::unwrap_or_clone).unwrap_or_default();
         let before = state.record(&claim.pipeline);

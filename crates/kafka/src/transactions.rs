@@ -121,6 +121,11 @@ impl TransactionalProducer {
         self.serial.epoch
     }
 
+    /// Whether the producer has a fatal error, as after Kafka has fenced it. An outage is none.
+    pub(crate) fn has_failed_for_good(&self) -> bool {
+        self.producer.client().fatal_error().is_some()
+    }
+
     fn translate_error(&self, error: &KafkaError) -> Error {
         self.producer.poll(POLL_INTERVAL);
         self.producer

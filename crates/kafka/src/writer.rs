@@ -70,12 +70,13 @@ struct TopicLane {
 
 impl TopicLane {
     fn commit(&mut self, commit: &LaneCommit) -> Result<()> {
-        if CommitState::of(self.record.number, commit.number, commit.number)? == CommitState::Landed
-        {
+        // `record` is this writer's own count, so it is never beyond what the engine has sent.
+        let last = self.record.number;
+        if CommitState::of(last, commit.number, last)? == CommitState::Landed {
             return Ok(());
         }
         if let Some(why) = &self.restart {
-            return Err(Error::new(ErrorKind::StageLost, why));
+            return Err(self.lost_lane(why));
         }
         self.write(commit).map_err(|error| {
             if error.kind() == ErrorKind::Rejected {
@@ -83,14 +84,36 @@ impl TopicLane {
                 self.transactions.abort();
             }
             self.restart = Some(error.to_string());
-            // Kafka also fences a producer whose transaction has timed out. The next session finds out whether another
-            // process has claimed the stream.
             if error.kind().is_transient() {
-                Error::new(ErrorKind::StageLost, error.to_string())
+                self.lost_lane(&error.to_string())
             } else {
                 error
             }
         })
+    }
+
+    /// Returns the error of a writer that cannot go on, for the reason `why`.
+    fn lost_lane(&self, why: &str) -> Error {
+        // Kafka also fences a producer whose transaction has timed out. The next session finds out whether another
+        // process has claimed the stream, unless the state shows it already.
+        if self.transactions.has_failed_for_good() && self.is_claimed_again() {
+            Error::fenced("another process has claimed the lane")
+                .during(self.sink.topic.attempt("write to"))
+        } else {
+            Error::new(ErrorKind::StageLost, why)
+        }
+    }
+
+    /// Whether the topic shows a later claim than this writer's.
+    fn is_claimed_again(&self) -> bool {
+        let state = self
+            .sink
+            .topic
+            .read()
+            .ok()
+            .and_then(|metadata| metadata.state);
+        let owner = state.as_ref().and_then(|state| state.pipeline.as_ref());
+        owner.is_some_and(|owner| owner.lane.epoch > self.record.epoch)
     }
 
     fn write(&mut self, commit: &LaneCommit) -> Result<()> {

@@ -78,7 +78,7 @@ pub(crate) struct ReadTransaction<'a> {
 const QUICK_TRIES: i32 = 128;
 
 enum OpenMode {
-    SourceHandle,
+    Shared,
     Immutable,
     Ours,
 }
@@ -187,7 +187,7 @@ impl FileReader {
 
     fn open(&self, open_mode: &OpenMode) -> rusqlite::Result<Connection> {
         let (mode, query) = match open_mode {
-            OpenMode::SourceHandle => (OpenFlags::SQLITE_OPEN_READ_ONLY, "mode=ro&readonly_shm=1"),
+            OpenMode::Shared => (OpenFlags::SQLITE_OPEN_READ_ONLY, "mode=ro&readonly_shm=1"),
             OpenMode::Immutable => (OpenFlags::SQLITE_OPEN_READ_ONLY, "mode=ro&immutable=1"),
             OpenMode::Ours => (OpenFlags::SQLITE_OPEN_READ_WRITE, "mode=rw"),
         };
@@ -216,7 +216,7 @@ impl FileReader {
             return Ok(OpenMode::Ours);
         }
         if !before.is_wal() {
-            return Ok(OpenMode::SourceHandle);
+            return Ok(OpenMode::Shared);
         }
         let log = fs::metadata(beside(&self.file, "-wal"))
             .map(|meta| meta.len())
@@ -229,7 +229,7 @@ impl FileReader {
             )))
         };
         match (log, index) {
-            (Some(_), true) => Ok(OpenMode::SourceHandle),
+            (Some(_), true) => Ok(OpenMode::Shared),
             (None, _) | (Some(0), false) if before.is_settled() => Ok(OpenMode::Immutable),
             (None, _) | (Some(0), false) => not_now("another process has just closed it"),
             (Some(_), false) => not_now(

@@ -3,13 +3,17 @@
 //! A backend supplies a [`ConformanceRig`]: an empty source, an empty sink and their stores, and a way to write to the source with
 //! the backend's own tools. The macro at the end runs every test for that rig. Only the function that builds the rig
 //! knows the backend.
+//!
+//! No test passes because it does not apply. A backend names such a test under `except`, with the reason.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use driftless_core::batch_pool::BatchPool;
 use driftless_core::control_record::ControlStore;
+use driftless_core::endpoint::{EndpointSettings, PipelineOptions, SourceManagement};
 use driftless_core::error::{ErrorKind, Result};
 use driftless_core::model::{
     ChangeBatch, ChangeOp, ChangeSelection, Checkpoint, LaneClaim, LaneCommit, LaneRecord, OwnerId,
@@ -28,6 +32,18 @@ pub type SourceWrite = (Vec<u8>, Option<Vec<u8>>);
 /// Commits writes as one transaction.
 pub type WriteAtOnce = dyn Fn(&[SourceWrite]) + Send + Sync;
 
+/// What the rows of a backend are.
+#[derive(Clone, Copy)]
+pub enum RowKind {
+    /// A row has the key that a test gives it. It can be replaced and deleted, and a scan is in key order.
+    Items,
+    /// A row is never replaced or deleted, and a scan has an order of its own.
+    Events {
+        /// Returns the key of the event that a test has written under this name.
+        key: fn(&[u8]) -> Vec<u8>,
+    },
+}
+
 /// A source and a sink of one backend, both empty.
 pub struct ConformanceRig {
     pub source: Arc<dyn Source>,
@@ -40,11 +56,15 @@ pub struct ConformanceRig {
     pub pipeline: PipelineId,
     /// Commits these writes as one transaction at the source, with the backend's own tools.
     pub write: Box<WriteAtOnce>,
+    pub rows: RowKind,
     /// Reduces a body to what a sink of this backend can hold: some cannot keep the revision of another backend.
     pub held: fn(&[u8]) -> Vec<u8>,
     /// Anything that must live as long as the rig.
     pub guard: Box<dyn std::any::Any + Send + Sync>,
 }
+
+const DOES_NOT_APPLY: &str =
+    "the backend lacks what this test needs: name the test under `except`, with the reason";
 
 type RowMap = BTreeMap<Vec<u8>, Vec<u8>>;
 
@@ -55,6 +75,21 @@ impl ConformanceRig {
 
     fn delete(&self, key: &str) {
         (self.write)(&[(key.as_bytes().to_vec(), None)]);
+    }
+
+    /// The key of the row that was written under `name`.
+    fn key(&self, name: &str) -> Vec<u8> {
+        match self.rows {
+            RowKind::Items => name.into(),
+            RowKind::Events { key } => key(name.as_bytes()),
+        }
+    }
+
+    /// The keys of these rows, sorted.
+    fn sorted_keys(&self, names: &[impl AsRef<str>]) -> Vec<Vec<u8>> {
+        let mut keys: Vec<_> = names.iter().map(|name| self.key(name.as_ref())).collect();
+        keys.sort();
+        keys
     }
 
     async fn table(&self) -> Arc<SourceTable> {
@@ -72,15 +107,38 @@ impl ConformanceRig {
         );
         let batch = self
             .store
-            .get(&table, &[key.as_bytes()], batch)
+            .get(&table, &[&self.key(key)], batch)
             .await
             .unwrap();
         assert_eq!(batch.len(), 1, "the source must have {key}");
         Arc::new(batch)
     }
 
+    /// The delete of a row, as a batch of one.
+    async fn removal(&self, key: &str) -> Arc<ChangeBatch> {
+        let mut batch = ChangeBatch::unpooled();
+        batch.begin(
+            &PartitionId::new("!row"),
+            Position::Start,
+            PositionStepping::Key,
+        );
+        let index = batch.table(&self.table().await);
+        batch.push(ChangeOp::Delete, false, index, &self.key(key), b"", 0);
+        Arc::new(batch)
+    }
+
     async fn claim(
         &self,
+        lanes: u16,
+        lane: u16,
+        seen_epoch: Option<u64>,
+    ) -> Result<(LaneRecord, Box<dyn SinkWriter>)> {
+        self.claim_as("test", lanes, lane, seen_epoch).await
+    }
+
+    async fn claim_as(
+        &self,
+        owner: &str,
         lanes: u16,
         lane: u16,
         seen_epoch: Option<u64>,
@@ -91,7 +149,7 @@ impl ConformanceRig {
             lanes,
             history: None,
         };
-        let owner = OwnerId("test".into());
+        let owner = OwnerId(owner.into());
         let claim = LaneClaim {
             pipeline: self.pipeline.clone(),
             lane,
@@ -115,12 +173,12 @@ impl ConformanceRig {
     }
 
     async fn sink_rows(&self) -> RowMap {
-        self.held(all(self.sink_store.as_ref()).await)
+        self.held(all(self.sink_store.as_ref(), self.rows).await)
     }
 
     /// The rows that a sink holds once it has received everything.
     async fn source_rows(&self) -> RowMap {
-        self.held(all(self.store.as_ref()).await)
+        self.held(all(self.store.as_ref(), self.rows).await)
     }
 
     fn held(&self, rows: RowMap) -> RowMap {
@@ -152,8 +210,33 @@ pub fn pipeline() -> PipelineId {
     PipelineId::new("conformance")
 }
 
-/// Reads a whole store, range by range in small pages. Every key must come once and in order.
-async fn all(store: &dyn RowStore) -> RowMap {
+/// The options with which a rig opens its sides.
+pub fn pipeline_options<'a>(
+    source: &'a dyn EndpointSettings,
+    sink: &'a dyn EndpointSettings,
+    state_dir: &Path,
+) -> PipelineOptions<'a> {
+    PipelineOptions {
+        name: "conformance",
+        source,
+        sink: Some(sink),
+        state_dir: state_dir.to_owned(),
+        memory: 16 << 20,
+        parallel: 1,
+        max_retained: 0,
+        manage: SourceManagement {
+            slot: false,
+            publication: false,
+            stream: false,
+        },
+        readers: 1,
+        journaled: false,
+        heartbeat_prefix: b"/authservers/",
+    }
+}
+
+/// Reads a whole store, range by range in small pages. Every key must come once, and items in order.
+async fn all(store: &dyn RowStore, kind: RowKind) -> RowMap {
     let mut rows = RowMap::new();
     for cut in store.ranges(3).await.unwrap() {
         let range = store.range(&cut.name).await.unwrap();
@@ -169,10 +252,12 @@ async fn all(store: &dyn RowStore) -> RowMap {
             let page = store.scan(&range, &after, page, 512).await.unwrap();
             for row in page.rows() {
                 assert_eq!(row.op, ChangeOp::Put);
-                assert!(
-                    last.is_empty() || last[..] < *row.key,
-                    "a range is scanned in key order"
-                );
+                if let RowKind::Items = kind {
+                    assert!(
+                        last.is_empty() || last[..] < *row.key,
+                        "a range is scanned in key order"
+                    );
+                }
                 last = row.key.to_vec();
                 assert!(
                     rows.insert(row.key.to_vec(), row.body.to_vec()).is_none(),
@@ -195,18 +280,6 @@ fn changes_of(batches: &[&Arc<ChangeBatch>]) -> ChangeSelection {
         }
     }
     changes
-}
-
-fn removal(table: &Arc<SourceTable>, key: &str) -> Arc<ChangeBatch> {
-    let mut batch = ChangeBatch::unpooled();
-    batch.begin(
-        &PartitionId::new("!row"),
-        Position::Start,
-        PositionStepping::Key,
-    );
-    let index = batch.table(table);
-    batch.push(ChangeOp::Delete, false, index, key.as_bytes(), b"", 0);
-    Arc::new(batch)
 }
 
 fn at(n: u32) -> Checkpoint {
@@ -301,14 +374,32 @@ pub async fn tail_is_ordered(rig: ConformanceRig) {
     let pool = BatchPool::new(64, 1 << 10);
     let snapshot_position = rig.source.snapshot_position().await.unwrap();
     let mut tail = rig.tail(&snapshot_position, &pool).await;
+    let name = |n: u32| match rig.rows {
+        RowKind::Items => format!("/key/{}", n % 7),
+        RowKind::Events { .. } => format!("/key/{n}"),
+    };
     for n in 0..40 {
-        rig.put(&format!("/key/{}", n % 7), format!("value {n}").as_bytes());
+        rig.put(&name(n), format!("value {n}").as_bytes());
     }
-    rig.delete("/key/3");
+    if let RowKind::Items = rig.rows {
+        rig.delete("/key/3");
+    }
+    let batches = follow(&rig, tail.as_mut(), &snapshot_position).await;
+
+    // The last value of an item shows the order of its changes. An event has only one.
+    if let RowKind::Events { .. } = rig.rows {
+        let read = batches.iter().flat_map(|batch| batch.rows());
+        assert_eq!(
+            Vec::from_iter(read.map(|row| row.key.to_vec())),
+            Vec::from_iter((0..40).map(|n| rig.key(&name(n))))
+        );
+    }
+
+    let before = rig.key("/before");
     let mut seen = RowMap::new();
-    for batch in follow(&rig, tail.as_mut(), &snapshot_position).await {
+    for batch in batches {
         for row in batch.rows() {
-            assert_ne!(row.key, b"/before", "the tail starts after the pin");
+            assert_ne!(row.key, before, "the tail starts after the pin");
             match row.op {
                 ChangeOp::Put => drop(seen.insert(row.key.to_vec(), row.body.to_vec())),
                 ChangeOp::Delete => drop(seen.remove(row.key)),
@@ -316,8 +407,8 @@ pub async fn tail_is_ordered(rig: ConformanceRig) {
             }
         }
     }
-    let mut rows = all(rig.store.as_ref()).await;
-    rows.remove(&b"/before"[..]);
+    let mut rows = all(rig.store.as_ref(), rig.rows).await;
+    rows.remove(&before);
     assert_eq!(
         seen.keys().collect::<Vec<_>>(),
         rows.keys().collect::<Vec<_>>()
@@ -385,7 +476,7 @@ pub async fn a_dropped_read_loses_nothing(rig: ConformanceRig) {
         .iter()
         .flat_map(|batch| batch.rows().map(|row| row.key.to_vec()))
         .collect();
-    assert_eq!(keys, [b"/one".to_vec(), b"/two".to_vec()]);
+    assert_eq!(keys, [rig.key("/one"), rig.key("/two")]);
 }
 
 pub async fn an_idle_source_reaches_its_head(rig: ConformanceRig) {
@@ -425,18 +516,19 @@ pub async fn another_lineage_is_a_gap(rig: ConformanceRig) {
 }
 
 pub async fn scan_sees_every_key_once(rig: ConformanceRig) {
-    let expected: Vec<Vec<u8>> = (0..300)
-        .map(|n| format!("/key/{n:04}").into_bytes())
-        .collect();
+    let names: Vec<_> = (0..300).map(|n| format!("/key/{n:04}")).collect();
     (rig.write)(
-        &expected
+        &names
             .iter()
             .rev()
-            .map(|key| (key.clone(), Some(b"value".to_vec())))
+            .map(|name| (name.clone().into_bytes(), Some(b"value".to_vec())))
             .collect::<Vec<_>>(),
     );
-    let rows = all(rig.store.as_ref()).await;
-    assert_eq!(rows.into_keys().collect::<Vec<_>>(), expected);
+    let rows = all(rig.store.as_ref(), rig.rows).await;
+    assert_eq!(
+        rows.into_keys().collect::<Vec<_>>(),
+        rig.sorted_keys(&names)
+    );
 }
 
 pub async fn a_scan_resumes_after_any_key(rig: ConformanceRig) {
@@ -469,7 +561,8 @@ pub async fn get_returns_existing_keys(rig: ConformanceRig) {
     rig.put("/a", b"1");
     rig.put("/b", b"2");
     let table = rig.table().await;
-    let keys: [&[u8]; 3] = [b"/b", b"/missing", b"/a"];
+    let keys = ["/b", "/missing", "/a"].map(|name| rig.key(name));
+    let keys = keys.each_ref().map(Vec::as_slice);
     let found = rig
         .store
         .get(&table, &keys, ChangeBatch::unpooled())
@@ -477,8 +570,8 @@ pub async fn get_returns_existing_keys(rig: ConformanceRig) {
         .unwrap();
     let mut names: Vec<_> = found.rows().map(|row| row.key.to_vec()).collect();
     names.sort();
-    assert_eq!(names, [b"/a".to_vec(), b"/b".to_vec()]);
-    let scanned = all(rig.store.as_ref()).await;
+    assert_eq!(names, rig.sorted_keys(&["/a", "/b"]));
+    let scanned = all(rig.store.as_ref(), rig.rows).await;
     assert!(
         found.rows().all(|row| scanned[row.key] == row.body),
         "`get` and `scan` return the same bytes"
@@ -529,14 +622,9 @@ pub async fn body_roundtrips_bit_for_bit(rig: ConformanceRig) {
 
 pub async fn inspect_claims_nothing(rig: ConformanceRig) {
     assert!(rig.sink.inspect(&rig.pipeline).await.unwrap().is_none());
-    let (_, mut writer) = rig.claim(2, 0, None).await.unwrap();
+    let (_, mut writer) = rig.claim(1, 0, None).await.unwrap();
     for n in 1..4 {
         assert_eq!(rig.record().await.lanes[0].epoch, 1);
-        assert_eq!(
-            rig.record().await.lanes[1].epoch,
-            0,
-            "this lane was never claimed"
-        );
         writer.commit(commit(n, &[], at(n as u32))).await.unwrap();
     }
     assert_eq!(rig.record().await.owner, OwnerId("test".into()));
@@ -563,12 +651,13 @@ pub async fn commit_is_atomic(rig: ConformanceRig) {
     assert_eq!(rig.sink_rows().await.len(), 2);
     let lane = rig.record().await.lanes.remove(0);
     assert_eq!((lane.number, lane.checkpoint), (1, at(1)));
-    let gone = removal(&rig.table().await, "/a");
+    let gone = rig.removal("/a").await;
     writer.commit(commit(2, &[&gone], at(2))).await.unwrap();
-    assert_eq!(
-        rig.sink_rows().await.into_keys().collect::<Vec<_>>(),
-        [b"/b".to_vec()]
-    );
+    let left = match rig.rows {
+        RowKind::Items => rig.sorted_keys(&["/b"]),
+        RowKind::Events { .. } => rig.sorted_keys(&["/a", "/b"]),
+    };
+    assert_eq!(rig.sink_rows().await.into_keys().collect::<Vec<_>>(), left);
     writer.commit(commit(3, &[&gone], at(3))).await.unwrap();
     assert_eq!(
         rig.record().await.lanes[0].checkpoint,
@@ -582,9 +671,7 @@ pub async fn staged_changes_appear_with_their_commit(rig: ConformanceRig) {
     rig.put("/b", b"2");
     let a = rig.row("/a").await;
     let b = rig.row("/b").await;
-    if !rig.sink.limits().stage {
-        return;
-    }
+    assert!(rig.sink.limits().stage, "{DOES_NOT_APPLY}");
     let (_, mut writer) = rig.claim(1, 0, None).await.unwrap();
     writer.stage(&Arc::new(changes_of(&[&a]))).await.unwrap();
     assert!(
@@ -594,7 +681,7 @@ pub async fn staged_changes_appear_with_their_commit(rig: ConformanceRig) {
     writer.commit(commit(1, &[&b], at(1))).await.unwrap();
     assert_eq!(rig.sink_rows().await.len(), 2);
     writer
-        .stage(&Arc::new(changes_of(&[&removal(&rig.table().await, "/a")])))
+        .stage(&Arc::new(changes_of(&[&rig.removal("/a").await])))
         .await
         .unwrap();
     drop(writer);
@@ -610,6 +697,7 @@ pub async fn staged_changes_appear_with_their_commit(rig: ConformanceRig) {
 
 pub async fn commits_in_flight_land_in_order(rig: ConformanceRig) {
     let (_, mut writer) = rig.claim(1, 0, None).await.unwrap();
+    assert!(rig.sink.limits().in_flight > 1, "{DOES_NOT_APPLY}");
     let mut rows = vec![];
     for n in 0..rig.sink.limits().in_flight.min(8) {
         rig.put("/hot", format!("{n}").as_bytes());
@@ -641,8 +729,12 @@ pub async fn a_repeated_commit_is_applied_once(rig: ConformanceRig) {
 pub async fn a_late_duplicate_commit_changes_nothing(rig: ConformanceRig) {
     rig.put("/a", b"older");
     let older = commit(1, &[&rig.row("/a").await], at(1));
-    rig.put("/a", b"newer");
-    let newer = rig.row("/a").await;
+    let name = match rig.rows {
+        RowKind::Items => "/a",
+        RowKind::Events { .. } => "/b",
+    };
+    rig.put(name, b"newer");
+    let newer = rig.row(name).await;
     let (_, mut writer) = rig.claim(1, 0, None).await.unwrap();
     writer.commit(Arc::clone(&older)).await.unwrap();
     writer.commit(commit(2, &[&newer], at(2))).await.unwrap();
@@ -687,9 +779,21 @@ pub async fn older_epoch_is_fenced(rig: ConformanceRig) {
 }
 
 pub async fn a_claim_must_name_the_current_epoch(rig: ConformanceRig) {
+    claims_with_other_epochs_are_fenced(rig, "another").await;
+}
+
+pub async fn the_owner_too_must_name_the_current_epoch(rig: ConformanceRig) {
+    claims_with_other_epochs_are_fenced(rig, "test").await;
+}
+
+async fn claims_with_other_epochs_are_fenced(rig: ConformanceRig, owner: &str) {
     let (_, _first) = rig.claim(1, 0, None).await.unwrap();
     for stale in [None, Some(0), Some(2)] {
-        let refused = rig.claim(1, 0, stale).await.map(drop).unwrap_err();
+        let refused = rig
+            .claim_as(owner, 1, 0, stale)
+            .await
+            .map(drop)
+            .unwrap_err();
         assert_eq!(
             refused.kind(),
             ErrorKind::Fenced,
@@ -697,7 +801,7 @@ pub async fn a_claim_must_name_the_current_epoch(rig: ConformanceRig) {
         );
     }
     assert_eq!(rig.record().await.lanes[0].epoch, 1);
-    rig.claim(1, 0, Some(1)).await.unwrap();
+    rig.claim_as(owner, 1, 0, Some(1)).await.unwrap();
 }
 
 pub async fn checkpoint_never_moves_back(rig: ConformanceRig) {
@@ -769,6 +873,13 @@ pub async fn each_lane_has_its_own_record(rig: ConformanceRig) {
     rig.put("/a", b"1");
     rig.put("/b", b"2");
     let (_, mut first) = rig.claim(2, 0, None).await.unwrap();
+    for _ in 0..2 {
+        assert_eq!(
+            rig.record().await.lanes[1].epoch,
+            0,
+            "this lane was never claimed"
+        );
+    }
     let (_, mut second) = rig.claim(2, 1, None).await.unwrap();
     first
         .commit(commit(1, &[&rig.row("/a").await], at(5)))
@@ -800,9 +911,7 @@ pub async fn each_lane_has_its_own_record(rig: ConformanceRig) {
 }
 
 pub async fn a_staging_lane_can_keepalive_or_cannot_be_taken_over(rig: ConformanceRig) {
-    if !rig.sink.limits().stage {
-        return;
-    }
+    assert!(rig.sink.limits().stage, "{DOES_NOT_APPLY}");
     rig.put("/a", b"1");
     let a = rig.row("/a").await;
     let (taken, mut writer) = rig.claim(1, 0, None).await.unwrap();
@@ -934,7 +1043,7 @@ pub async fn a_new_lane_count_keeps_the_rows_and_drops_the_positions(rig: Confor
         old.push(writer);
     }
     let start = entries(&["!reset", "!source/a"]);
-    let gone = removal(&rig.table().await, "/a");
+    let gone = rig.removal("/a").await;
     for lanes in [1, 3] {
         let seen = rig.record().await.lanes;
         let mut new = Vec::new();
@@ -972,7 +1081,7 @@ pub async fn a_new_lane_count_keeps_the_rows_and_drops_the_positions(rig: Confor
 }
 
 pub async fn the_control_record_is_compare_and_set_and_outlives_pipelines(rig: ConformanceRig) {
-    let Some(control) = &rig.control else { return };
+    let control = rig.control.as_ref().expect(DOES_NOT_APPLY);
     assert_eq!(control.load().await.unwrap(), None);
     assert!(!control.swap(Some("never stored"), "lost").await.unwrap());
     let mut seen = None;
@@ -1080,21 +1189,27 @@ async fn rig_record(rig: &ConformanceRig) -> Option<PipelineRecord> {
 }
 
 /// Runs every contract test for the rig that `$maker` (an async function without arguments) builds.
+///
+/// `except { test: "reason", … }` after the maker leaves out the tests that cannot apply. `@sink` before it runs only
+/// the tests of the sink, and `@each` only those that follow.
 #[macro_export]
 macro_rules! conformance {
-    ($maker:path) => {
-        $crate::conformance!(@each $maker,
+    ($maker:path $(, except $exceptions:tt)?) => {
+        $crate::conformance!(@sink_and $maker, [
             tail_is_ordered, tail_resumes_exactly, a_dropped_read_loses_nothing, an_idle_source_reaches_its_head,
             another_lineage_is_a_gap, scan_sees_every_key_once, a_scan_resumes_after_any_key,
-            get_returns_existing_keys, body_roundtrips_bit_for_bit);
-        $crate::conformance!(@sink $maker);
+            get_returns_existing_keys, body_roundtrips_bit_for_bit] $($exceptions)?);
     };
-    (@sink $maker:path) => {
-        $crate::conformance!(@each $maker,
+    (@sink $maker:path $(, except $exceptions:tt)?) => {
+        $crate::conformance!(@sink_and $maker, [] $($exceptions)?);
+    };
+    (@sink_and $maker:path, [$($more:ident),*] $({ $($exception:ident: $reason:literal),* $(,)? })?) => {
+        $crate::conformance!(@unless ($) $maker, [$($($exception)*)?], $($more,)*
             inspect_claims_nothing, commit_is_atomic,
             staged_changes_appear_with_their_commit, commits_in_flight_land_in_order, a_repeated_commit_is_applied_once,
             a_late_duplicate_commit_changes_nothing, a_commit_out_of_turn_is_refused, older_epoch_is_fenced,
-            a_claim_must_name_the_current_epoch, checkpoint_never_moves_back, positions_are_stored_unchanged,
+            a_claim_must_name_the_current_epoch, the_owner_too_must_name_the_current_epoch,
+            checkpoint_never_moves_back, positions_are_stored_unchanged,
             a_commit_forgets_partitions_before_it_adds_positions, each_lane_has_its_own_record,
             a_staging_lane_can_keepalive_or_cannot_be_taken_over,
             a_keepalive_of_an_older_epoch_changes_nothing,
@@ -1102,6 +1217,17 @@ macro_rules! conformance {
             a_new_lane_count_keeps_the_rows_and_drops_the_positions,
             the_control_record_is_compare_and_set_and_outlives_pipelines,
             a_forgotten_pipeline_leaves_its_data_and_nothing_else);
+    };
+    // A macro compares two names only by matching one against a rule. So this defines a macro with a rule for each
+    // exception, for which it needs a `$` as an argument.
+    (@unless ($dollar:tt) $maker:path, [$($exception:ident)*], $($question:ident),*) => {
+        macro_rules! unless_excepted {
+            $(($exception) => {};)*
+            ($dollar other:ident) => { $crate::conformance!(@each $maker, $dollar other); };
+        }
+        $(unless_excepted!($question);)*
+        // An exception must name a test that exists.
+        $(const _: fn($crate::conformance::ConformanceRig) = |rig| drop($crate::conformance::$exception(rig));)*
     };
     (@each $maker:path, $($question:ident),*) => {
         $(
@@ -1147,6 +1273,7 @@ mod memory_keeps_the_contracts {
             source: Arc::new(world),
             sink: Arc::new(sink),
             control: None,
+            rows: RowKind::Items,
             pipeline: pipeline(),
             write: Box::new(write),
             held: <[u8]>::to_vec,
@@ -1154,5 +1281,10 @@ mod memory_keeps_the_contracts {
         }
     }
 
-    conformance!(rig);
+    conformance!(
+        rig,
+        except {
+            the_control_record_is_compare_and_set_and_outlives_pipelines: "this rig has no control record",
+        }
+    );
 }

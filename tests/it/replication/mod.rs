@@ -25,4 +25,5 @@ mod seeded_destination;
 mod shutdown;
 mod silent_side;
 mod takeover;
+mod upgrade;
 mod verify;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use driftless_dynamodb::{DynamoRole, DynamoSink, DynamoSource, DynamoStore, TableClient};
 use driftless_testkit::boto::{name, server, value};
-use driftless_testkit::conformance::{ConformanceRig, pipeline};
+use driftless_testkit::conformance::{ConformanceRig, RowKind, pipeline};
 
 use crate::options_at;
 
@@ -32,6 +32,7 @@ async fn rig() -> ConformanceRig {
                 server.write(&from, part);
             }
         }),
+        rows: RowKind::Items,
         held: <[u8]>::to_vec,
         guard: Box::new(()),
     }
@@ -39,4 +40,8 @@ async fn rig() -> ConformanceRig {
 
 driftless_testkit::conformance!(@each rig, scan_sees_every_key_once, a_scan_resumes_after_any_key, get_returns_existing_keys,
     body_roundtrips_bit_for_bit);
-driftless_testkit::conformance!(@sink rig);
+driftless_testkit::conformance!(@sink rig, except {
+    staged_changes_appear_with_their_commit: "a transaction is one request",
+    a_staging_lane_can_keepalive_or_cannot_be_taken_over: "a transaction is one request",
+    commits_in_flight_land_in_order: "a lane has one commit in flight",
+});

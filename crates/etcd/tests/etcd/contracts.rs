@@ -5,7 +5,7 @@ use std::sync::Arc;
 use driftless_core::model::{DataLayout, PipelineId};
 use driftless_etcd::body::EtcdRowBody;
 use driftless_etcd::{EtcdCluster, EtcdOptions, EtcdRole, EtcdSink, EtcdSource, EtcdStore};
-use driftless_testkit::conformance::ConformanceRig;
+use driftless_testkit::conformance::{ConformanceRig, RowKind};
 use driftless_testkit::etcd::{
     EtcdServer, {self},
 };
@@ -57,6 +57,7 @@ fn rig_of(server: &'static EtcdServer, layout: DataLayout) -> ConformanceRig {
                     .collect::<Vec<_>>(),
             );
         }),
+        rows: RowKind::Items,
         held,
         guard: Box::new(()),
     }
@@ -72,7 +73,10 @@ mod any_keys {
     driftless_testkit::conformance!(@each rig, tail_is_ordered, tail_resumes_exactly, a_dropped_read_loses_nothing,
         an_idle_source_reaches_its_head, another_lineage_is_a_gap, scan_sees_every_key_once, a_scan_resumes_after_any_key, get_returns_existing_keys,
         body_roundtrips_bit_for_bit);
-    driftless_testkit::conformance!(@sink rig);
+    driftless_testkit::conformance!(@sink rig, except {
+        staged_changes_appear_with_their_commit: "a transaction is one request",
+        a_staging_lane_can_keepalive_or_cannot_be_taken_over: "a transaction is one request",
+    });
 }
 
 mod items {
@@ -85,7 +89,10 @@ mod items {
     // Without the tests that need an empty value, which this layout cannot hold.
     driftless_testkit::conformance!(@each rig, scan_sees_every_key_once, a_scan_resumes_after_any_key, get_returns_existing_keys,
         only_one_of_two_concurrent_new_pipelines_gets_the_sink);
-    driftless_testkit::conformance!(@sink rig);
+    driftless_testkit::conformance!(@sink rig, except {
+        staged_changes_appear_with_their_commit: "a transaction is one request",
+        a_staging_lane_can_keepalive_or_cannot_be_taken_over: "a transaction is one request",
+    });
 }
 
 mod the_old_version {
@@ -99,5 +106,8 @@ mod the_old_version {
     driftless_testkit::conformance!(@each rig, tail_is_ordered, tail_resumes_exactly, a_dropped_read_loses_nothing,
         an_idle_source_reaches_its_head, another_lineage_is_a_gap, get_returns_existing_keys,
         body_roundtrips_bit_for_bit);
-    driftless_testkit::conformance!(@sink rig);
+    driftless_testkit::conformance!(@sink rig, except {
+        staged_changes_appear_with_their_commit: "a transaction is one request",
+        a_staging_lane_can_keepalive_or_cannot_be_taken_over: "a transaction is one request",
+    });
 }

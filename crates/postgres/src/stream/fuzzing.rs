@@ -11,14 +11,15 @@ use driftless_core::model::{
 };
 use driftless_core::source::{BoxedFuture, ChangeStream as _};
 
-use super::link::{DisconnectReason, ReplicationLink};
+use super::receiver_link::{DisconnectReason, ReplicationLink};
 use super::relations::TableDefinitionLookup;
 use super::tail::PostgresTail;
-use crate::catalog::{self, FoundSequences};
+use crate::catalog;
 use crate::columns::PgColumns;
 use crate::convert::PostgresItemCodec;
 use crate::kv_row;
-use crate::shape::{ColumnShape, TableShape};
+use crate::raw::sequences::lookup::FoundSequences;
+use crate::table_shape::{ColumnShape, TableShape};
 use crate::wire::frames::{self, ErrorResponseFields, ServerFrame};
 use crate::wire::{Lsn, test_decoding};
 

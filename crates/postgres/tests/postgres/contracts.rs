@@ -6,7 +6,7 @@ use std::sync::Arc;
 use driftless_postgres::catalog::{CatalogPurpose, TableScope};
 use driftless_postgres::store::PgStore;
 use driftless_postgres::{PgSink, PostgresConnector, PostgresSource};
-use driftless_testkit::conformance::{ConformanceRig, SourceWrite};
+use driftless_testkit::conformance::{ConformanceRig, RowKind, SourceWrite};
 use driftless_testkit::postgres::{self, PostgresServer};
 
 use crate::pg_options;
@@ -81,6 +81,7 @@ async fn rig() -> ConformanceRig {
             &PostgresConnector::new(&sink_options).unwrap(),
         )),
         write: Box::new(move |all| run(source, &from, &writes(all))),
+        rows: RowKind::Items,
         held: <[u8]>::to_vec,
         guard: Box::new(state),
     }

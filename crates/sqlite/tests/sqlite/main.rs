@@ -905,6 +905,7 @@ fn rig(journal: &str) -> driftless_testkit::conformance::ConformanceRig {
         )),
         sink_store: Arc::new(SqliteStore::open(&sink.options(), SqliteRole::Sink).unwrap()),
         write: Box::new(move |writes| drop(sqlite3(&file, &teleport_writes(writes)))),
+        rows: driftless_testkit::conformance::RowKind::Items,
         held: <[u8]>::to_vec,
         guard: Box::new((source, sink)),
     }

@@ -3,6 +3,7 @@
 mod chaos;
 #[cfg(feature = "prove")]
 mod connect;
+mod contracts;
 mod failover;
 mod faults;
 mod forged_records;
