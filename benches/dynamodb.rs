@@ -33,7 +33,9 @@ use aws_sdk_dynamodb::types::{
 };
 use aws_sdk_dynamodbstreams::types::{Record, ShardIteratorType};
 use driftless_core::model::ChangeBatch;
-use driftless_journal::{JournalDisk, JournalKeyring, JournalReader, LocalDisk, ReadOutcome};
+use driftless_journal::{
+    JournalDisk, JournalKeyring, JournalReadOutcome, JournalReader, LocalJournalDisk,
+};
 use driftless_testkit::bench::{Measurement, setting};
 use serde_json::json;
 
@@ -363,7 +365,7 @@ impl StoppedCapture {
         );
         let site = TestSite::new("bench-dynamodb-capture", &yaml);
         let journal = site.folder().join("state/read/journal");
-        let disk: Arc<dyn JournalDisk> = Arc::new(LocalDisk::at(&journal));
+        let disk: Arc<dyn JournalDisk> = Arc::new(LocalJournalDisk::at(&journal));
         let running = site.capture();
         // Without a snapshot, the next start would take one, and the puts would never come from the stream.
         site.wait("the capture has begun", PATIENCE, || {
@@ -388,9 +390,9 @@ impl StoppedCapture {
                 .next(&mut batch, 1 << 20, JournalReader::settled(&*self.disk))
                 .unwrap()
             {
-                ReadOutcome::Run => seen += batch.len(),
-                ReadOutcome::Page(_) | ReadOutcome::Note(_) => {}
-                ReadOutcome::End | ReadOutcome::Torn(_) => {
+                JournalReadOutcome::Run => seen += batch.len(),
+                JournalReadOutcome::Page(_) | JournalReadOutcome::Note(_) => {}
+                JournalReadOutcome::End | JournalReadOutcome::Torn(_) => {
                     meter.see(seen);
                     std::thread::sleep(Duration::from_millis(20));
                 }

@@ -26,26 +26,26 @@ use std::time::{Duration, Instant};
 
 use driftless_core::batch_pool::BatchPool;
 use driftless_core::convert::RowConverter;
-use driftless_core::damage_policy::RawPolicy;
+use driftless_core::damage_policy::RawDamagePolicy;
 use driftless_core::error::Error;
 use driftless_core::model::{
-    ChangeBatch, ChangeOp, Checkpoint, OwnerId, PartitionId, PipelineId, PipelineScope, Position,
-    PositionStepping, SourceTable,
+    ChangeBatch, ChangeOp, Checkpoint, OwnerId, PartitionId, PipelineId, Position,
+    PositionDerivation, SourceTable, StoredPipelineSettings,
 };
 use driftless_core::sink::CommitLimits;
 use driftless_core::source::{BoxedFuture, ChangeStream, Source};
 use driftless_core::timing::TimingSettings;
 use driftless_engine::admission::Overrides;
 use driftless_engine::clock::RealClock;
-use driftless_engine::lane::executor::ThreadHost;
+use driftless_engine::lane::executor::ThreadLaneExecutor;
 use driftless_engine::pipeline::{EnginePipeline, EngineSettings};
 use driftless_engine::replication_mode::ReplicationMode;
-use driftless_engine::status::StatusHandle;
+use driftless_engine::status::EngineStatusHandle;
 use driftless_journal::pitr::{EmptyStore, ReplaySource, ReplaySpan, ReplaySpeed};
 use driftless_journal::relay::{AckPolicy, JournalRelay, RelaySettings};
 use driftless_journal::{
-    DiskFile, EvictionPolicy, JournalDisk, JournalKey, JournalKeyring, JournalOptions,
-    JournalRetention, KEY, LocalDisk,
+    EvictionPolicy, JournalDisk, JournalDiskFile, JournalEncryptionKey, JournalKeyring,
+    JournalOptions, JournalRetention, KEY, LocalJournalDisk,
 };
 use driftless_testkit::bench::Measurement;
 use driftless_testkit::memory;
@@ -102,7 +102,7 @@ fn main() {
 }
 
 fn key() -> JournalKeyring {
-    JournalKeyring::new(JournalKey::new(&[7; KEY]))
+    JournalKeyring::new(JournalEncryptionKey::new(&[7; KEY]))
 }
 
 /// A source that costs little more than a copy: it takes bodies from a table, in batches from the pool.
@@ -239,7 +239,7 @@ impl SupplyTail {
         batch.begin(
             &CheapSource::partition(),
             place(self.given),
-            PositionStepping::Ordinal,
+            PositionDerivation::Ordinal,
         );
         let table = batch.table(&self.table);
         while batch.bytes() < self.pool.batch_bytes() && self.given < *total {
@@ -292,12 +292,12 @@ enum DiskRequest {
 
 /// A folder that records the requests.
 struct RecordingDisk {
-    folder: LocalDisk,
+    folder: LocalJournalDisk,
     asked: Arc<Mutex<Vec<DiskRequest>>>,
 }
 
 struct NotedFile {
-    file: Box<dyn DiskFile>,
+    file: Box<dyn JournalDiskFile>,
     /// `None` for the mark and the readers' positions, which do not count.
     asked: Option<Arc<Mutex<Vec<DiskRequest>>>>,
 }
@@ -317,7 +317,7 @@ impl JournalDisk for RecordingDisk {
         self.folder.names()
     }
 
-    fn create(&self, name: &str) -> io::Result<Box<dyn DiskFile>> {
+    fn create(&self, name: &str) -> io::Result<Box<dyn JournalDiskFile>> {
         let asked = self.note(name, DiskRequest::File);
         Ok(Box::new(NotedFile {
             file: self.folder.create(name)?,
@@ -325,7 +325,7 @@ impl JournalDisk for RecordingDisk {
         }))
     }
 
-    fn open(&self, name: &str) -> io::Result<Box<dyn DiskFile>> {
+    fn open(&self, name: &str) -> io::Result<Box<dyn JournalDiskFile>> {
         self.folder.open(name)
     }
 
@@ -351,7 +351,7 @@ impl NotedFile {
     }
 }
 
-impl DiskFile for NotedFile {
+impl JournalDiskFile for NotedFile {
     fn length(&self) -> io::Result<u64> {
         self.file.length()
     }
@@ -404,7 +404,7 @@ async fn capture(
             periods: TimingSettings::default().periods,
             disk: Box::new(move || {
                 let noted = RecordingDisk {
-                    folder: LocalDisk::own(&path)?,
+                    folder: LocalJournalDisk::own(&path)?,
                     asked: Arc::clone(&notes),
                 };
                 Ok(Arc::new(noted) as Arc<dyn JournalDisk>)
@@ -589,7 +589,7 @@ fn write_as_asked(folder: &Path, asked: &[DiskRequest]) -> Duration {
 
 /// Replays everything that was captured through the engine, into a sink that counts.
 fn replay(place: &Path, case: &str, supply: &CheapSource, runtime: &tokio::runtime::Runtime) {
-    let disk: Arc<dyn JournalDisk> = Arc::new(LocalDisk::at(&place.join("journal")));
+    let disk: Arc<dyn JournalDisk> = Arc::new(LocalJournalDisk::at(&place.join("journal")));
     let rates = (0..ROUNDS).map(|_| {
         let span = ReplaySpan {
             disk: Arc::clone(&disk),
@@ -627,7 +627,7 @@ async fn engine(span: ReplaySpan, total: u64) -> Duration {
         settings: EngineSettings {
             id: PipelineId::new("bench"),
             owner: OwnerId("bench".into()),
-            scope: PipelineScope {
+            scope: StoredPipelineSettings {
                 layout: "memory".into(),
                 extent: String::new(),
                 lanes: 1,
@@ -651,15 +651,15 @@ async fn engine(span: ReplaySpan, total: u64) -> Duration {
         source_identity: None,
         sink: Arc::new(sink.clone()),
         sink_store: Arc::new(EmptyStore),
-        damage_policy: Arc::new(RawPolicy(Arc::clone(&converter))),
+        damage_policy: Arc::new(RawDamagePolicy(Arc::clone(&converter))),
         converter,
         guard: None,
         demotion: None,
         control: None,
         replaced: None,
         clock: Arc::new(RealClock::default()),
-        host: Arc::new(ThreadHost::new(tokio::runtime::Handle::current())),
-        status: StatusHandle::new("bench"),
+        host: Arc::new(ThreadLaneExecutor::new(tokio::runtime::Handle::current())),
+        status: EngineStatusHandle::new("bench"),
         stop: stop.clone(),
     };
     let (_ask, mut repairs) = tokio::sync::mpsc::channel(1);

@@ -8,17 +8,17 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use driftless_core::convert::RowConverter;
-use driftless_core::damage_policy::RawPolicy;
-use driftless_core::model::{OwnerId, PipelineId, PipelineScope};
+use driftless_core::damage_policy::RawDamagePolicy;
+use driftless_core::model::{OwnerId, PipelineId, StoredPipelineSettings};
 use driftless_core::sink::{CommitLimits, Sink as _};
 use driftless_core::source::Source;
 use driftless_core::timing::TimingSettings;
 use driftless_engine::admission::Overrides;
 use driftless_engine::clock::RealClock;
-use driftless_engine::lane::executor::ThreadHost;
+use driftless_engine::lane::executor::ThreadLaneExecutor;
 use driftless_engine::pipeline::{EnginePipeline, EngineSettings};
 use driftless_engine::replication_mode::ReplicationMode;
-use driftless_engine::status::StatusHandle;
+use driftless_engine::status::EngineStatusHandle;
 use driftless_testkit::memory;
 use driftless_testkit::memory::bench::{BenchSink, BenchSource, SinkMode};
 use tokio_util::sync::CancellationToken;
@@ -85,14 +85,14 @@ async fn flood(keys: usize, mode: SinkMode, lanes: u16, total: u64) -> Throughpu
     let source_head = Arc::clone(&source);
     let sink = BenchSink::new(mode, limits);
     let stop = CancellationToken::new();
-    let status = StatusHandle::new("bench");
+    let status = EngineStatusHandle::new("bench");
     let converter: Arc<dyn RowConverter> = Arc::from(memory::converter());
     let pipeline = EnginePipeline {
         append_only: None,
         settings: EngineSettings {
             id: PipelineId::new("bench"),
             owner: OwnerId("bench".into()),
-            scope: PipelineScope {
+            scope: StoredPipelineSettings {
                 layout: "memory".into(),
                 extent: String::new(),
                 lanes,
@@ -116,14 +116,14 @@ async fn flood(keys: usize, mode: SinkMode, lanes: u16, total: u64) -> Throughpu
         source_identity: None,
         sink: Arc::new(sink.clone()),
         sink_store: Arc::new(BenchSource::new(1, 8, 0, 1)),
-        damage_policy: Arc::new(RawPolicy(Arc::clone(&converter))),
+        damage_policy: Arc::new(RawDamagePolicy(Arc::clone(&converter))),
         converter,
         guard: None,
         demotion: None,
         control: None,
         replaced: None,
         clock: Arc::new(RealClock::default()),
-        host: Arc::new(ThreadHost::new(tokio::runtime::Handle::current())),
+        host: Arc::new(ThreadLaneExecutor::new(tokio::runtime::Handle::current())),
         status,
         stop: stop.clone(),
     };

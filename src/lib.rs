@@ -36,20 +36,22 @@ pub use driftless_core::model::{ConsentScope, FindingSeverity};
 pub use driftless_engine::admission::Overrides;
 pub use driftless_engine::status_reason::StatusReason;
 pub use driftless_lifecycle::TimelineName;
-pub use driftless_teleport::rewind_review::{RewindChoices, RewindConsequences, VersionChoice};
+pub use driftless_teleport::rewind_review::{
+    RewindChoices, RewindConsequences, RewindVersionChoice,
+};
 pub use tokio_util::sync::CancellationToken;
 
 pub use self::backup::OnDemandBackup;
-pub use self::commands::failback::FailedBack;
+pub use self::commands::failback::FailbackReport;
 pub use self::commands::failover::PreparedFailover;
-pub use self::commands::gate::GateDecision;
+pub use self::commands::gate::StartupGateDecision;
 pub use self::commands::pipeline_job::{PipelineJob, VerifyOptions};
 pub use self::commands::promote::{
-    FailoverOptions, OperatorStep, PromotedDestinations, PromotedObjects, PromotionReceipt,
+    FailoverOptions, OperatorStep, PromotedDestinations, PromotedObjectCounts, PromotionReceipt,
     RunningClusterEvidence, StopServers,
 };
-pub use self::commands::restore_site::{RestoreOptions, RestoredSite};
-pub use self::commands::resume::{HeldChanges, HoldPreview, PreparedResume};
+pub use self::commands::restore_site::{RestoreOptions, SiteRestoreReport};
+pub use self::commands::resume::{BrakeHoldPreview, HeldChanges, PreparedResume};
 pub use self::config::{Config, PipelineConfig};
 pub use self::pipeline::replaced_items::OverwrittenItems;
 pub use self::pipeline::reports::{CheckResult, CloneReport, RestoreReport, VerifyReport};

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use driftless_backup::ProductionClaim;
+use driftless_backup::ProductionSourceEvidence;
 use driftless_core::append_only::TamperAlarm;
 use driftless_core::error::{ErrorKind, Result};
 use driftless_core::model::{ConsentScope, TopicPartition};
@@ -13,12 +13,12 @@ use futures_util::future::join_all;
 use tokio_util::sync::CancellationToken;
 
 use crate::backup::{self, OnDemandBackup};
-use crate::commands::failback::{self, FailedBack};
+use crate::commands::failback::{self, FailbackReport};
 use crate::commands::failover::PreparedFailover;
-use crate::commands::gate::{self, GateDecision};
+use crate::commands::gate::{self, StartupGateDecision};
 use crate::commands::pipeline_job::{PipelineJob, VerifyOptions};
 use crate::commands::promote::FailoverOptions;
-use crate::commands::restore_site::{RestoreOptions, RestoredSite, restore_cluster};
+use crate::commands::restore_site::{RestoreOptions, SiteRestoreReport, restore_cluster};
 use crate::commands::resume::{HeldChanges, PreparedResume};
 use crate::commands::{check, forget, status};
 use crate::config::Config;
@@ -456,7 +456,7 @@ impl Replicator {
     ///
     /// # Errors
     /// Config, if nothing was promoted, or if a pipeline renames or masks. Transient, if a side does not answer.
-    pub async fn failback(&self) -> Result<Vec<FailedBack>> {
+    pub async fn failback(&self) -> Result<Vec<FailbackReport>> {
         Box::pin(failback::failback(&self.written.with_replicas()?)).await
     }
 
@@ -464,7 +464,7 @@ impl Replicator {
     ///
     /// # Errors
     /// If `dst` does not answer. Config, if it is the primary and has lost the cluster.
-    pub async fn gate(&self) -> Result<GateDecision> {
+    pub async fn gate(&self) -> Result<StartupGateDecision> {
         Box::pin(gate::gate(&self.written)).await
     }
 
@@ -480,7 +480,7 @@ impl Replicator {
                     &self.written,
                     &pipeline,
                     &backup,
-                    ProductionClaim::Unknown,
+                    ProductionSourceEvidence::Unknown,
                 ))
                 .await?,
             );
@@ -512,7 +512,7 @@ impl Replicator {
     /// # Ok(())
     /// # }
     /// ```
-    pub async fn restore(&self, options: RestoreOptions) -> Result<RestoredSite> {
+    pub async fn restore(&self, options: RestoreOptions) -> Result<SiteRestoreReport> {
         Box::pin(restore_cluster(&self.written, options)).await
     }
 

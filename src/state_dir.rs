@@ -4,7 +4,7 @@
 //! the pipeline. If the id is lost, the next start waits ten seconds for the old claim to expire. The pipeline's
 //! checkpoint is not here: it is in the destination, beside the data.
 //!
-//! All else is one record, [`CachedState`], and only ever a cache: a new machine does without it.
+//! All else is one record, [`CachedPipelineState`], and only ever a cache: a new machine does without it.
 
 use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions, TryLockError};
@@ -17,11 +17,11 @@ use std::time::{Duration, Instant};
 
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{
-    BrakeHold, Checkpoint, DatasetKind, ItemCensus, UnixMicros, versioned_document,
+    BrakeHold, Checkpoint, DatasetKind, StoreItemCounts, UnixMicros, versioned_document,
 };
 use driftless_core::timing::wall_clock;
 use driftless_engine::session_plan;
-use driftless_journal::relay::{CapturePause, HeadObservation};
+use driftless_journal::relay::{CapturePause, SourceHeadObservation};
 use driftless_lifecycle::{PrimaryClaim, ReplicationDirection, SitePair, TimelineId};
 use driftless_teleport::cluster_summary::ClusterSummary;
 use jiff::Timestamp;
@@ -31,13 +31,13 @@ use rustix::process::geteuid;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::pipeline::live_status::ObjectStatus;
+use crate::pipeline::live_status::ObjectReplicaStatus;
 use crate::verdict::{CopyKind, ProtectionLevel};
 
-/// The file of the [`CachedState`].
+/// The file of the [`CachedPipelineState`].
 pub(crate) const STATE: &str = "state.json";
 
-/// The file of the [`SavedProgress`].
+/// The file of the [`SavedPipelineProgress`].
 const PROGRESS: &str = "progress.json";
 
 /// The folder of the journal of timeline 1. That of a later one ends with its id.
@@ -46,7 +46,7 @@ const JOURNAL: &str = "journal";
 /// What this machine remembers of a pipeline. Each change is atomic and durable.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct CachedState {
+pub(crate) struct CachedPipelineState {
     /// Set for the pipeline of a cluster's state, once that has left timeline 1.
     pub topology: Option<TopologyCache>,
     /// The source and the destination, once driftless has connected to both.
@@ -88,7 +88,7 @@ pub(crate) struct CachedState {
     /// Whether the clock went back, and the replica is not repaired yet.
     pub has_clock_stepped: bool,
     /// What the last listing of objects has found.
-    pub listed: ObjectStatus,
+    pub listed: ObjectReplicaStatus,
 }
 
 /// A drill after which no auth server has served.
@@ -110,11 +110,11 @@ pub(crate) struct TopologyCache {
 /// What changes every second. Each change is atomic, but no pipeline waits until it is durable.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct SavedProgress {
+pub(crate) struct SavedPipelineProgress {
     /// The time up to which the copy is complete.
     pub complete: Option<UnixMicros>,
     /// See [`plan::last_consent`].
-    pub consent: Option<ItemCensus>,
+    pub consent: Option<StoreItemCounts>,
     /// For the journal of each timeline.
     observed: Vec<(TimelineId, ObservedPeriods)>,
     /// The last object that a listing has processed.
@@ -184,7 +184,7 @@ impl ObservedPeriods {
     }
 
     /// Adds an observation that was made at `now`. Pure.
-    fn note(&mut self, observation: HeadObservation, now: UnixMicros) {
+    fn note(&mut self, observation: SourceHeadObservation, now: UnixMicros) {
         if observation.ends_pause
             && let Some(from) = self.paused_since.take().or(self.complete)
         {
@@ -330,7 +330,7 @@ impl StateDir {
     }
 
     /// Returns the record; an empty one if it is missing or damaged.
-    pub(crate) fn state(&self) -> CachedState {
+    pub(crate) fn state(&self) -> CachedPipelineState {
         self.decode(STATE)
     }
 
@@ -338,12 +338,12 @@ impl StateDir {
     ///
     /// # Errors
     /// If the directory is missing, or cannot be written.
-    pub(crate) fn update(&self, edit: impl FnOnce(&mut CachedState)) -> Result<()> {
+    pub(crate) fn update(&self, edit: impl FnOnce(&mut CachedPipelineState)) -> Result<()> {
         self.replace(STATE, File::sync_all, edit)
     }
 
     /// The same for a note that no decision depends on. Logs an error, such as a full disk.
-    pub(crate) fn note(&self, edit: impl FnOnce(&mut CachedState)) {
+    pub(crate) fn note(&self, edit: impl FnOnce(&mut CachedPipelineState)) {
         if self.0.is_dir()
             && let Err(error) = self.update(edit)
         {
@@ -351,12 +351,12 @@ impl StateDir {
         }
     }
 
-    pub(crate) fn progress(&self) -> SavedProgress {
+    pub(crate) fn progress(&self) -> SavedPipelineProgress {
         self.decode(PROGRESS)
     }
 
     /// Changes the progress. If that fails, an older one stays, which claims less.
-    pub(crate) fn note_progress(&self, edit: impl FnOnce(&mut SavedProgress)) {
+    pub(crate) fn note_progress(&self, edit: impl FnOnce(&mut SavedPipelineProgress)) {
         if let Err(error) = self.replace(PROGRESS, |_| Ok(()), edit) {
             tracing::debug!(%error, "cannot save the progress");
         }
@@ -471,7 +471,7 @@ impl StateDir {
     pub(crate) fn save_observed(
         &self,
         timeline: TimelineId,
-        observation: HeadObservation,
+        observation: SourceHeadObservation,
         began: Option<UnixMicros>,
         backlog_after: Option<UnixMicros>,
     ) {
@@ -620,7 +620,7 @@ mod tests {
 
     /// Returns where the pause begins if the last observation was at 100, and captures start after `latest` changes.
     fn pause_after_starts(latest: &[UnixMicros]) -> UnixMicros {
-        let observation = |complete| HeadObservation {
+        let observation = |complete| SourceHeadObservation {
             complete,
             ends_pause: true,
         };
@@ -647,7 +647,7 @@ mod tests {
     fn pauses_that_overlap_are_one() {
         let mut periods = ObservedPeriods::default();
         for (complete, now) in [(100, 101), (200, 300), (310, 400)] {
-            let observation = HeadObservation {
+            let observation = SourceHeadObservation {
                 complete,
                 ends_pause: true,
             };

@@ -74,7 +74,7 @@ async fn main() -> Result<()> {
         Arc::new(Printer),
     );
     // The map begins empty at each start, so a journal would be of no use.
-    pipeline.journal.enabled = driftless::config::JournalSwitch::Off;
+    pipeline.journal.enabled = driftless::config::JournalEnablement::Off;
     Replicator::new(Config::new([pipeline]))?
         .run(&CancellationToken::new())
         .await

@@ -5,7 +5,7 @@ use std::future::ready;
 use std::sync::Arc;
 
 use driftless_core::error::{Error, Result};
-use driftless_core::ledger::{self, CommitState, LaneTakeover};
+use driftless_core::ledger::{self, CommitSequenceState, LaneTakeover};
 use driftless_core::model::{
     ChangeBatch, ChangeOp, ChangeSelection, LaneClaim, LaneCommit, LaneRecord, PipelineId,
     PipelineRecord, Position, SourceTable,
@@ -123,7 +123,9 @@ impl MapWriter {
         let lane = lane
             .filter(|lane| lane.epoch == self.epoch)
             .ok_or_else(|| Error::fenced("the lane has another owner"))?;
-        if CommitState::of(lane.number, commit.number, self.sent)? == CommitState::Landed {
+        if CommitSequenceState::of(lane.number, commit.number, self.sent)?
+            == CommitSequenceState::Landed
+        {
             return Ok(());
         }
         if commit.changes.iter().any(|row| row.op == ChangeOp::Patch) {

@@ -3,7 +3,10 @@
 use std::convert::Infallible;
 use std::sync::Arc;
 
-use driftless_backup::{BackupOrigin, BackupRepository, EventShipper, MemberKind, ObjectShipper};
+use driftless_backup::{
+    AuditEventShipper, BackupContentKind, BackupOriginPipeline, BackupRepository,
+    ObjectBackupShipper,
+};
 use driftless_core::error::Result;
 use driftless_core::model::commit_time;
 use driftless_core::store::RowStore;
@@ -27,7 +30,7 @@ const EVENT_ROUNDS: u32 = 6;
 
 /// Where the state is being shipped.
 #[derive(Clone)]
-pub(super) struct ShippingTarget {
+pub(super) struct BackupShippingTarget {
     pub repository: BackupRepository,
     /// When `backup verify` last found damage.
     pub damaged: Option<Timestamp>,
@@ -37,21 +40,21 @@ pub(super) struct ShippingTarget {
 
 /// How far a member is backed up.
 #[derive(Clone, Default)]
-pub(super) struct MemberProgress {
+pub(super) struct BackupMemberProgress {
     pub complete: Option<Timestamp>,
     pub error: Option<String>,
 }
 
 /// The backup of one member.
-pub(super) struct MemberShipping {
+pub(super) struct BackupMemberShipper {
     pub name: String,
-    pub progress: Mutex<MemberProgress>,
-    kind: MemberKind,
-    source: MemberSource,
+    pub progress: Mutex<BackupMemberProgress>,
+    kind: BackupContentKind,
+    source: BackupMemberSource,
     config: Config,
 }
 
-enum MemberSource {
+enum BackupMemberSource {
     Events(Box<AnyPipeline>, Arc<dyn RowStore>),
     Objects(Arc<dyn ObjectStorage>),
 }
@@ -72,7 +75,7 @@ pub(crate) fn reader_of(
     }
 }
 
-impl MemberShipping {
+impl BackupMemberShipper {
     /// Opens the side of `member` that belongs to the source of `direction`. Connects to nothing.
     pub(super) fn open(
         config: &Config,
@@ -81,12 +84,12 @@ impl MemberShipping {
     ) -> Result<Self> {
         let source = match member {
             BackupMemberConfig::Objects(sides) => {
-                MemberSource::Objects(driftless_objects::open(sides.at(direction.source))?)
+                BackupMemberSource::Objects(driftless_objects::open(sides.at(direction.source))?)
             }
             BackupMemberConfig::Events(written) => {
                 let reader = reader_of(config, written, direction);
                 let store = config.open_source(&reader)?.store;
-                MemberSource::Events(reader.into(), store)
+                BackupMemberSource::Events(reader.into(), store)
             }
         };
         Ok(Self {
@@ -106,14 +109,14 @@ impl MemberShipping {
     ) -> Result<()> {
         let repository = backup.member(&self.name, self.kind)?;
         match &self.source {
-            MemberSource::Events(reader, store) => {
+            BackupMemberSource::Events(reader, store) => {
                 connect(repository, reader, is_suspect)
                     .await?
                     .compare(&**store)
                     .await
             }
-            MemberSource::Objects(store) => {
-                ObjectShipper::connect(repository, is_suspect)
+            BackupMemberSource::Objects(store) => {
+                ObjectBackupShipper::connect(repository, is_suspect)
                     .await?
                     .ship(&**store)
                     .await
@@ -124,7 +127,7 @@ impl MemberShipping {
     /// Ships to wherever `targets` says that this process ships the state.
     pub(super) async fn run(
         &self,
-        mut targets: watch::Receiver<Option<ShippingTarget>>,
+        mut targets: watch::Receiver<Option<BackupShippingTarget>>,
     ) -> Infallible {
         let period = self.config.timing.periods.backup;
         let mut healed = None;
@@ -137,7 +140,7 @@ impl MemberShipping {
             };
 
             if std::mem::replace(&mut losses, target.losses) != target.losses {
-                *self.progress.lock() = MemberProgress {
+                *self.progress.lock() = BackupMemberProgress {
                     complete: None,
                     error: Some(
                         "the bucket has lost a part of the backup; shipping it again".into(),
@@ -178,8 +181,8 @@ impl MemberShipping {
         let end = Instant::now() + periods.backup * SESSION_ROUNDS;
 
         let store = match &self.source {
-            MemberSource::Objects(store) => store,
-            MemberSource::Events(reader, store) => {
+            BackupMemberSource::Objects(store) => store,
+            BackupMemberSource::Events(reader, store) => {
                 return self
                     .ship_events(
                         connect(repository, reader, is_suspect).await?,
@@ -191,7 +194,7 @@ impl MemberShipping {
             }
         };
 
-        let mut shipper = ObjectShipper::connect(repository, is_suspect).await?;
+        let mut shipper = ObjectBackupShipper::connect(repository, is_suspect).await?;
         loop {
             let begun = Timestamp::now();
             match shipper.ship(&**store).await {
@@ -211,7 +214,7 @@ impl MemberShipping {
 
     async fn ship_events(
         &self,
-        mut shipper: EventShipper,
+        mut shipper: AuditEventShipper,
         reader: &AnyPipeline,
         store: &dyn RowStore,
         end: Instant,
@@ -245,7 +248,7 @@ impl MemberShipping {
     }
 
     fn note_complete(&self, complete: Timestamp) {
-        *self.progress.lock() = MemberProgress {
+        *self.progress.lock() = BackupMemberProgress {
             complete: Some(complete),
             error: None,
         };
@@ -256,14 +259,14 @@ async fn connect(
     repository: BackupRepository,
     reader: &AnyPipeline,
     is_suspect: bool,
-) -> Result<EventShipper> {
-    let origin = BackupOrigin {
+) -> Result<AuditEventShipper> {
+    let origin = BackupOriginPipeline {
         pipeline: reader.name.clone(),
         backend: reader.src.backend().to_string(),
         dataset: reader.src.dataset(),
-        ..BackupOrigin::default()
+        ..BackupOriginPipeline::default()
     };
-    Box::pin(EventShipper::connect(
+    Box::pin(AuditEventShipper::connect(
         repository,
         origin,
         events(&*reader.src)?,

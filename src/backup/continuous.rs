@@ -4,7 +4,10 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use driftless_backup::{BrakeState, JournalShipper, ProductionClaim, ShipRound, ShippedPeriod};
+use driftless_backup::{
+    BackedUpBrakeState, BackedUpPeriod, JournalShipper, ProductionSourceEvidence,
+    ShippingRoundInput,
+};
 use driftless_core::error::{Error, Result};
 use driftless_core::model::commit_time;
 use driftless_core::source::BoxedFuture;
@@ -13,7 +16,7 @@ use driftless_core::timing::TimingSettings;
 use driftless_engine::status::PipelinePhase;
 use driftless_journal::JournalReader;
 use driftless_journal::relay::{JournalRelay, blocking};
-use driftless_lifecycle::SiteName;
+use driftless_lifecycle::ConfiguredSite;
 use futures_util::future::{join, join_all};
 use jiff::Timestamp;
 use metrics::gauge;
@@ -22,8 +25,8 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::cluster_members::{MemberShipping, ShippingTarget};
-use super::damage_decision::{DamageWitness, PassedChanges, ReplicaBrake};
+use super::cluster_members::{BackupMemberShipper, BackupShippingTarget};
+use super::damage_decision::{DamageCheckedRange, DamageReportSource, ReplicaBrakeState};
 use super::damage_scanner::{DamageReport, JournalDamageScanner, rules_of};
 use super::{
     branch_notice, files, hold_notice, own_brake, resumed, site_addresses, threshold, uploader,
@@ -52,10 +55,10 @@ pub(crate) struct ContinuousBackup {
     healed: Option<Timestamp>,
     /// Set until the source is known to be no unfinished restore.
     unchecked: Option<Config>,
-    passed: PassedChanges,
-    members: Arc<[MemberShipping]>,
+    passed: DamageCheckedRange,
+    members: Arc<[BackupMemberShipper]>,
     /// Set while this process ships the state.
-    target: watch::Sender<Option<ShippingTarget>>,
+    target: watch::Sender<Option<BackupShippingTarget>>,
     timing: TimingSettings,
 }
 
@@ -88,11 +91,11 @@ impl ContinuousBackup {
         let members = backup
             .members
             .iter()
-            .map(|member| MemberShipping::open(config, member, pipeline.direction));
+            .map(|member| BackupMemberShipper::open(config, member, pipeline.direction));
         Ok(Some(Box::new(Self {
             members: members.collect::<Result<_>>()?,
             target: watch::Sender::default(),
-            passed: PassedChanges::default(),
+            passed: DamageCheckedRange::default(),
             shipper,
             backup,
             relay,
@@ -258,7 +261,7 @@ impl ContinuousBackup {
         &mut self,
         complete: Option<Timestamp>,
         problems: &mut Vec<String>,
-    ) -> Result<Option<ShippedPeriod>> {
+    ) -> Result<Option<BackedUpPeriod>> {
         let (files, unread) = files::read(&self.backup.files).await;
         problems.extend(unread.first().map(Error::to_string));
 
@@ -282,9 +285,9 @@ impl ContinuousBackup {
 
         let is_followed = self.pipeline.dst.is_some() && self.status.get().consistent;
         self.shipper.uploader.standing = if is_followed {
-            ProductionClaim::Followed
+            ProductionSourceEvidence::Followed
         } else {
-            ProductionClaim::Unknown
+            ProductionSourceEvidence::Unknown
         };
 
         let resumed = resumed(&self.local);
@@ -307,27 +310,27 @@ impl ContinuousBackup {
             None => None,
         };
         let witness = match (replica, primary) {
-            (Some(replica), _) => DamageWitness::Replica(ReplicaBrake::of(replica)),
-            (None, Some(view)) => DamageWitness::Record(view.set_back()),
-            (None, None) if self.sites.is_some() => DamageWitness::SilentRecord,
-            (None, None) => DamageWitness::None,
+            (Some(replica), _) => DamageReportSource::Replica(ReplicaBrakeState::of(replica)),
+            (None, Some(view)) => DamageReportSource::Record(view.set_back()),
+            (None, None) if self.sites.is_some() => DamageReportSource::SilentRecord,
+            (None, None) => DamageReportSource::None,
         };
 
         let mut held = None;
-        let decide = |brake: &mut BrakeState| {
+        let decide = |brake: &mut BackedUpBrakeState| {
             match &judgement {
                 Some(DamageCheckResult { verdict, .. }) => self
                     .passed
                     .decide(brake, verdict, &witness, resumed, complete),
-                None => *brake = BrakeState::default(),
+                None => *brake = BackedUpBrakeState::default(),
             }
 
             // A replica reports its own hold.
-            let is_own = brake.is_in_replica || !matches!(witness, DamageWitness::Replica(_));
+            let is_own = brake.is_in_replica || !matches!(witness, DamageReportSource::Replica(_));
             held = brake.hold.as_ref().filter(|_| is_own).map(hold_notice);
         };
 
-        let round = ShipRound {
+        let round = ShippingRoundInput {
             through: judgement.as_ref().map(|judgement| judgement.through),
             complete,
             pauses: &self
@@ -342,14 +345,14 @@ impl ContinuousBackup {
     }
 
     /// Lets the members follow the state into its backup, or into a branch of that.
-    fn direct_members(&self, shipped: &Result<Option<ShippedPeriod>>) {
+    fn direct_members(&self, shipped: &Result<Option<BackedUpPeriod>>) {
         let target = match shipped {
             _ if self.status.get().phase == PipelinePhase::Passive
                 && !self.relay.is_capturing() =>
             {
                 None
             }
-            Ok(Some(_)) => Some(ShippingTarget {
+            Ok(Some(_)) => Some(BackupShippingTarget {
                 repository: self.shipper.uploader.repository().clone(),
                 damaged: self.healed,
                 losses: self.shipper.losses(),
@@ -357,7 +360,7 @@ impl ContinuousBackup {
             Ok(None) | Err(_) => return,
         };
 
-        let identity = |target: &ShippingTarget| {
+        let identity = |target: &BackupShippingTarget| {
             (
                 target.repository.settings.uri.clone(),
                 target.damaged,
@@ -369,17 +372,17 @@ impl ContinuousBackup {
         }
     }
 
-    fn publish(&self, shipped: Option<ShippedPeriod>, mut problems: Vec<String>) {
+    fn publish(&self, shipped: Option<BackedUpPeriod>, mut problems: Vec<String>) {
         let pipeline = self.status.get().name;
         let before = self.status.reports().backup.unwrap_or_default();
 
         let mut after = before.clone();
-        for MemberShipping { name, progress, .. } in self.members.iter() {
+        for BackupMemberShipper { name, progress, .. } in self.members.iter() {
             let progress = progress.lock().clone();
             after.members.insert(name.clone(), progress.complete);
             problems.extend(progress.error.map(|error| format!("{name}: {error}")));
         }
-        if let Some(ShippedPeriod { earliest, complete }) = shipped {
+        if let Some(BackedUpPeriod { earliest, complete }) = shipped {
             after.earliest = Some(earliest);
             after.complete = Some(complete);
         }
@@ -410,7 +413,7 @@ struct DamageCheckResult {
 /// Asks only `primary`. Returns `None` unless it answers within `limit`.
 async fn observe_primary(
     sites: &ClusterSites,
-    primary: SiteName,
+    primary: ConfiguredSite,
     limit: Duration,
 ) -> Option<ClusterView> {
     let view = timeout(limit, Box::pin(sites.observe_only(&[primary])))

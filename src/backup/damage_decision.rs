@@ -4,20 +4,20 @@
 
 use std::time::Duration;
 
-use driftless_backup::BrakeState;
+use driftless_backup::BackedUpBrakeState;
 use driftless_core::model::{BrakeHold, DetectedDamage, commit_time};
 use driftless_engine::session_plan;
 use driftless_engine::status::EngineStatus;
 use jiff::Timestamp;
 
-use super::damage_scanner::{DamageReport, ReplicaConsent, merged};
+use super::damage_scanner::{DamageReport, OperatorAcceptedDamage, merged};
 
 /// Commit times may be rounded down by this much.
 const ROUNDING: Duration = Duration::from_secs(1);
 
 /// Who knows of damage, besides the journal.
-pub(super) enum DamageWitness {
-    Replica(ReplicaBrake),
+pub(super) enum DamageReportSource {
+    Replica(ReplicaBrakeState),
     /// The record of a promoted primary without a replica. Has a hold if it shows an older dump.
     Record(Option<BrakeHold>),
     /// There is such a record, and it could not be read.
@@ -26,19 +26,19 @@ pub(super) enum DamageWitness {
 }
 
 /// What the brake of a replica has done. One that is starting knows nothing.
-pub(super) struct ReplicaBrake {
-    consent: ReplicaConsent,
+pub(super) struct ReplicaBrakeState {
+    consent: OperatorAcceptedDamage,
     hold: Option<BrakeHold>,
 }
 
-impl ReplicaBrake {
+impl ReplicaBrakeState {
     pub(super) fn of(replica: EngineStatus) -> Self {
         let is_held = replica
             .hold
             .as_ref()
             .is_some_and(|hold| hold.accepted.is_none());
         Self {
-            consent: ReplicaConsent {
+            consent: OperatorAcceptedDamage {
                 given: session_plan::last_consent(&replica.frontier),
                 applied: replica
                     .complete
@@ -52,19 +52,19 @@ impl ReplicaBrake {
 
 /// Up to when one writer takes the changes as good.
 #[derive(Default)]
-pub(super) struct PassedChanges {
+pub(super) struct DamageCheckedRange {
     until: Option<Timestamp>,
     has_inherited: bool,
 }
 
-impl PassedChanges {
+impl DamageCheckedRange {
     /// Brings `brake` up to date. An operator has accepted the changes up to `resumed`, and the `verdict` covers all up
     /// to `complete`.
     pub(super) fn decide(
         &mut self,
-        brake: &mut BrakeState,
+        brake: &mut BackedUpBrakeState,
         verdict: &DamageReport,
-        witness: &DamageWitness,
+        witness: &DamageReportSource,
         resumed: Option<Timestamp>,
         complete: Option<Timestamp>,
     ) {
@@ -73,7 +73,7 @@ impl PassedChanges {
         }
         self.until = self.until.max(resumed);
         // A consent that the replica gets after the damage is for other damage.
-        if let DamageWitness::Replica(replica) = witness
+        if let DamageReportSource::Replica(replica) = witness
             && !brake.is_in_replica
         {
             self.until = self.until.max(replica.consent.given_at());
@@ -81,13 +81,13 @@ impl PassedChanges {
         verdict.record(brake, self.until, complete);
         brake.is_in_replica &= brake.hold.is_some();
 
-        let DamageWitness::Replica(replica) = witness else {
-            if let DamageWitness::Record(set_back) = witness {
+        let DamageReportSource::Replica(replica) = witness else {
+            if let DamageReportSource::Record(set_back) = witness {
                 note_set_back(set_back.clone(), brake);
             }
             let is_good = verdict.is_settled()
                 && brake.hold.is_none()
-                && !matches!(witness, DamageWitness::SilentRecord);
+                && !matches!(witness, DamageReportSource::SilentRecord);
             brake.accepted = complete.filter(|_| is_good).or(brake.accepted).max(resumed);
             return;
         };
@@ -104,9 +104,9 @@ impl PassedChanges {
     /// damage without consent.
     fn apply_consent(
         &mut self,
-        brake: &mut BrakeState,
+        brake: &mut BackedUpBrakeState,
         verdict: &DamageReport,
-        replica: &ReplicaBrake,
+        replica: &ReplicaBrakeState,
         complete: Option<Timestamp>,
     ) {
         let consent = &replica.consent;
@@ -128,7 +128,7 @@ impl PassedChanges {
 }
 
 /// Makes a restore stop at the last accepted moment, for as long as the primary is `set_back`. Pure.
-fn note_set_back(set_back: Option<BrakeHold>, brake: &mut BrakeState) {
+fn note_set_back(set_back: Option<BrakeHold>, brake: &mut BackedUpBrakeState) {
     match set_back {
         Some(hold) => {
             let before = brake.accepted;
@@ -153,8 +153,8 @@ mod tests {
 
     /// Returns the time at which a restore stops after these `rounds`, if it stops early.
     fn stop_after(rounds: &[Round], restarts: bool) -> Option<i64> {
-        let mut brake = BrakeState::default();
-        let mut passed = PassedChanges::default();
+        let mut brake = BackedUpBrakeState::default();
+        let mut passed = DamageCheckedRange::default();
         for &(now, roles, given, is_held, resumed) in
             [(10, 100, None, false, None)].iter().chain(rounds)
         {
@@ -163,8 +163,8 @@ mod tests {
                 deleted: 50,
                 of: 100,
             };
-            let replica = DamageWitness::Replica(ReplicaBrake {
-                consent: ReplicaConsent {
+            let replica = DamageReportSource::Replica(ReplicaBrakeState {
+                consent: OperatorAcceptedDamage {
                     given: given.map(|(second, roles)| census(second, roles)),
                     applied: Some(at(if is_held { now - 3 } else { now })),
                 },
@@ -172,7 +172,7 @@ mod tests {
             });
 
             if restarts {
-                passed = PassedChanges::default();
+                passed = DamageCheckedRange::default();
             }
             passed.decide(
                 &mut brake,
@@ -241,9 +241,9 @@ mod tests {
     fn a_sound_record_ends_no_hold_of_a_replica() {
         let of_replica = DetectedDamage::RolledBack("its log is older".to_owned());
         for (damage, stays) in [(of_replica, true), (DetectedDamage::LostPromotion, false)] {
-            let mut brake = BrakeState {
+            let mut brake = BackedUpBrakeState {
                 hold: Some(BrakeHold::new(damage, Timestamp::UNIX_EPOCH)),
-                ..BrakeState::default()
+                ..BackedUpBrakeState::default()
             };
             note_set_back(None, &mut brake);
             assert_eq!(brake.hold.is_some(), stays);

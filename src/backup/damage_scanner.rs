@@ -3,17 +3,17 @@
 
 use std::sync::Arc;
 
-use driftless_backup::BrakeState;
+use driftless_backup::BackedUpBrakeState;
 use driftless_core::error::Result;
 use driftless_core::model::{
-    BrakeHold, ChangeBatch, DetectedDamage, HeldBacklog, ItemCensus, Position, UnixMicros,
-    commit_time,
+    BrakeHold, ChangeBatch, DetectedDamage, HeldDamageBacklog, Position, StoreItemCounts,
+    UnixMicros, commit_time,
 };
 use driftless_core::transform::RowTransform;
-use driftless_engine::brake::{BrakeRules, BrakeThreshold, DamageBrake, WINDOW};
+use driftless_engine::brake::{DamageBrake, DamageBrakeRules, DeletionThreshold, WINDOW};
 use driftless_journal::relay::blocking;
 use driftless_journal::{
-    JournalDisk, JournalKeyring, JournalNote, JournalReader, ReadOutcome, snapshots,
+    JournalDisk, JournalEventRecord, JournalKeyring, JournalReadOutcome, JournalReader, snapshots,
 };
 use jiff::Timestamp;
 use parking_lot::Mutex;
@@ -28,28 +28,28 @@ const RECORDED_DAMAGES: usize = 16;
 /// What the brake has found in a journal, or in one snapshot.
 #[derive(Clone)]
 pub(super) struct DamageReport {
-    rules: BrakeRules,
+    rules: DamageBrakeRules,
     /// The disasters in their order. The `since` of each is the time of its last change.
     trips: Vec<BrakeHold>,
     /// When each damage of the `trips` first went too far.
     onsets: Vec<(Timestamp, DetectedDamage)>,
     /// The last snapshot to which no changes lead.
-    first_sight: Option<ItemCensus>,
+    first_sight: Option<StoreItemCounts>,
     /// The newest state; `None` from a gap until the next snapshot.
-    newest: Option<ItemCensus>,
+    newest: Option<StoreItemCounts>,
 }
 
 /// What an operator has accepted for a replica.
 #[derive(Default)]
-pub(crate) struct ReplicaConsent {
+pub(crate) struct OperatorAcceptedDamage {
     /// What the replica had when it last caught up with accepted changes.
-    pub given: Option<ItemCensus>,
+    pub given: Option<StoreItemCounts>,
     /// Up to when its brake has let the changes pass. That alone is no consent: a first copy passes no brake, and a
     /// replica that has lost the same items sees no damage.
     pub applied: Option<Timestamp>,
 }
 
-impl ReplicaConsent {
+impl OperatorAcceptedDamage {
     pub(crate) fn given_at(&self) -> Option<Timestamp> {
         self.given.as_ref().map(|given| given.at)
     }
@@ -58,7 +58,7 @@ impl ReplicaConsent {
 impl DamageReport {
     /// Whether `consent` was given for the damage of `hold`, although that seems to end later: its gap was closed
     /// later, or single deletions have added to an accepted purge. What was lost since must be no disaster itself.
-    pub(super) fn is_covered(&self, hold: &BrakeHold, consent: &ReplicaConsent) -> bool {
+    pub(super) fn is_covered(&self, hold: &BrakeHold, consent: &OperatorAcceptedDamage) -> bool {
         let Some(given) = &consent.given else {
             return false;
         };
@@ -97,7 +97,7 @@ impl DamageReport {
         class: &str,
         had: u64,
         left: u64,
-        others: &ItemCensus,
+        others: &StoreItemCounts,
     ) -> Option<DetectedDamage> {
         let has_items = |name: &str| name != class && others.classes.get(name) > Some(&0);
         self.rules
@@ -127,7 +127,7 @@ impl DamageReport {
     /// to `complete`. Pure.
     pub(super) fn record(
         &self,
-        brake: &mut BrakeState,
+        brake: &mut BackedUpBrakeState,
         passed: Option<Timestamp>,
         complete: Option<Timestamp>,
     ) {
@@ -162,7 +162,7 @@ impl DamageReport {
     }
 
     /// Judges what happened between an earlier writer's `baseline` and this one's first sight of the source.
-    fn loss_since(&self, baseline: &ItemCensus) -> Option<BrakeHold> {
+    fn loss_since(&self, baseline: &StoreItemCounts) -> Option<BrakeHold> {
         let seen = self
             .first_sight
             .as_ref()
@@ -196,7 +196,7 @@ fn dated(
 
 /// Returns one hold that names the damage of both, from the earlier beginning to the later end.
 pub(super) fn merged(first: BrakeHold, next: BrakeHold) -> BrakeHold {
-    let mut all = HeldBacklog::default();
+    let mut all = HeldDamageBacklog::default();
     first
         .named()
         .chain(next.named())
@@ -212,26 +212,29 @@ pub(super) fn merged(first: BrakeHold, next: BrakeHold) -> BrakeHold {
 }
 
 /// Returns the rules for the changes that `pipeline` captures.
-pub(crate) fn rules_of(pipeline: &AnyPipeline, threshold: BrakeThreshold) -> Result<BrakeRules> {
+pub(crate) fn rules_of(
+    pipeline: &AnyPipeline,
+    threshold: DeletionThreshold,
+) -> Result<DamageBrakeRules> {
     let policy = damage_policy(&*pipeline.src, &pipeline.brake_kinds)?;
-    Ok(BrakeRules { policy, threshold })
+    Ok(DamageBrakeRules { policy, threshold })
 }
 
 /// Returns the armed brake of an empty source.
-fn armed_brake(rules: &BrakeRules) -> DamageBrake {
+fn armed_brake(rules: &DamageBrakeRules) -> DamageBrake {
     let mut brake = DamageBrake::new(rules.clone());
     brake.is_armed = true;
     brake
 }
 
 /// Takes the census of a store while a snapshot reads it.
-pub(super) struct SnapshotCensus {
+pub(super) struct SnapshotItemCounter {
     brake: Mutex<DamageBrake>,
-    rules: BrakeRules,
+    rules: DamageBrakeRules,
 }
 
-impl SnapshotCensus {
-    pub(super) fn new(rules: BrakeRules) -> Arc<Self> {
+impl SnapshotItemCounter {
+    pub(super) fn new(rules: DamageBrakeRules) -> Arc<Self> {
         Arc::new(Self {
             brake: Mutex::new(armed_brake(&rules)),
             rules,
@@ -250,7 +253,7 @@ impl SnapshotCensus {
     }
 }
 
-impl RowTransform for SnapshotCensus {
+impl RowTransform for SnapshotItemCounter {
     fn rows(&self, batch: &mut ChangeBatch) -> Result<()> {
         let mut brake = self.brake.lock();
         batch.rows().for_each(|row| brake.note(row, false));
@@ -279,7 +282,7 @@ impl JournalDamageScanner {
     pub(super) fn open(
         disk: Arc<dyn JournalDisk>,
         keys: JournalKeyring,
-        rules: BrakeRules,
+        rules: DamageBrakeRules,
         passed: Option<Timestamp>,
     ) -> Result<Self> {
         let mut earlier = snapshots(&disk, &keys).unwrap_or_default();
@@ -366,27 +369,31 @@ impl JournalDamageScanner {
                 self.reader.next(&mut batch, 1 << 20, through)?,
                 &mut self.resync,
             ) {
-                (ReadOutcome::End | ReadOutcome::Torn(_), _) => return Ok(()),
-                (ReadOutcome::Run, None) => self.judge(&batch),
-                (ReadOutcome::Run, Some([next, _])) => {
+                (JournalReadOutcome::End | JournalReadOutcome::Torn(_), _) => return Ok(()),
+                (JournalReadOutcome::Run, None) => self.judge(&batch),
+                (JournalReadOutcome::Run, Some([next, _])) => {
                     batch.rows().for_each(|row| next.note(row, false))
                 }
-                (ReadOutcome::Page(_), Some([next, removed])) => batch.rows().for_each(|row| {
-                    next.note(row, false);
-                    removed.strike(row);
-                }),
-                (ReadOutcome::Note(JournalNote::Observed(until)), None) => {
+                (JournalReadOutcome::Page(_), Some([next, removed])) => {
+                    batch.rows().for_each(|row| {
+                        next.note(row, false);
+                        removed.strike(row);
+                    })
+                }
+                (JournalReadOutcome::Note(JournalEventRecord::Observed(until)), None) => {
                     self.judged_until = self.judged_until.max(until)
                 }
-                (ReadOutcome::Note(JournalNote::Gap { .. }), _)
-                | (ReadOutcome::Note(JournalNote::Began { .. }), Some(_)) => self.begin_resync(),
+                (JournalReadOutcome::Note(JournalEventRecord::Gap { .. }), _)
+                | (JournalReadOutcome::Note(JournalEventRecord::Began { .. }), Some(_)) => {
+                    self.begin_resync()
+                }
                 (
-                    ReadOutcome::Note(JournalNote::Ended {
+                    JournalReadOutcome::Note(JournalEventRecord::Ended {
                         whole: true, at, ..
                     }),
                     Some(_),
                 ) => self.judge_snapshot(at),
-                (ReadOutcome::Page(_) | ReadOutcome::Note(_), _) => {}
+                (JournalReadOutcome::Page(_) | JournalReadOutcome::Note(_), _) => {}
             }
         }
     }
@@ -420,9 +427,9 @@ impl JournalDamageScanner {
         };
 
         // The brake has stopped at the first damage.
-        let mut all = HeldBacklog {
+        let mut all = HeldDamageBacklog {
             damages: trip.named().cloned().collect(),
-            ..HeldBacklog::default()
+            ..HeldDamageBacklog::default()
         };
         self.brake.survey(batch, &Position::Start, &mut all);
 
@@ -450,9 +457,9 @@ impl JournalDamageScanner {
 /// Returns one hold for all [`disasters`].
 pub(crate) async fn first_hold(
     log: ReadOnlyJournal,
-    rules: BrakeRules,
+    rules: DamageBrakeRules,
     passed: Option<Timestamp>,
-    consent: ReplicaConsent,
+    consent: OperatorAcceptedDamage,
 ) -> Result<Option<BrakeHold>> {
     let found = disasters(log, rules, passed, consent).await?;
     Ok(found.into_iter().reduce(merged))
@@ -464,9 +471,9 @@ pub(crate) async fn first_hold(
 /// If the journal cannot be read to its end, and shows none before that.
 pub(crate) async fn disasters(
     ReadOnlyJournal { disk, keys, .. }: ReadOnlyJournal,
-    rules: BrakeRules,
+    rules: DamageBrakeRules,
     passed: Option<Timestamp>,
-    consent: ReplicaConsent,
+    consent: OperatorAcceptedDamage,
 ) -> Result<Vec<BrakeHold>> {
     let passed = passed.max(consent.given_at());
     blocking("read the history", move || {
@@ -496,8 +503,8 @@ pub(super) mod tests {
         Timestamp::from_second(second).unwrap()
     }
 
-    pub(in crate::backup) fn census(second: i64, roles: u64) -> ItemCensus {
-        ItemCensus {
+    pub(in crate::backup) fn census(second: i64, roles: u64) -> StoreItemCounts {
+        StoreItemCounts {
             at: at(second),
             classes: [("roles".to_owned(), roles)].into(),
             vital: 3,
@@ -507,9 +514,9 @@ pub(super) mod tests {
     pub(in crate::backup) fn sight(second: i64, roles: u64) -> DamageReport {
         let seen = Some(census(second, roles));
         DamageReport {
-            rules: BrakeRules {
+            rules: DamageBrakeRules {
                 policy: Arc::new(EveryRow),
-                threshold: BrakeThreshold::default(),
+                threshold: DeletionThreshold::default(),
             },
             trips: Vec::new(),
             onsets: Vec::new(),
@@ -526,7 +533,7 @@ pub(super) mod tests {
             of: 30,
         };
         let hold = dated(vec![purge.clone()], Some(at(20)), at(50)).unwrap();
-        let consent = ReplicaConsent {
+        let consent = OperatorAcceptedDamage {
             given: Some(census(30, 100)),
             applied: Some(at(60)),
         };
@@ -542,7 +549,7 @@ pub(super) mod tests {
 
     #[test]
     fn writers_that_share_only_the_manifest_find_a_purge_and_keep_its_date() {
-        let mut brake = BrakeState::default();
+        let mut brake = BackedUpBrakeState::default();
         for (second, roles, passed, before) in [
             (10, 100, None, None),
             // A journal that another machine has outrun.

@@ -5,7 +5,7 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
-use driftless_backup::SavedFile;
+use driftless_backup::BackedUpFile;
 use driftless_core::error::{Error, Result};
 use driftless_teleport::init::below;
 use tempfile::NamedTempFile;
@@ -14,7 +14,7 @@ use tempfile::NamedTempFile;
 const FILE_BYTES: u64 = 1 << 20;
 
 /// Returns the files that can be read, and an error for each of the others.
-pub(super) async fn read(paths: &[PathBuf]) -> (Vec<SavedFile>, Vec<Error>) {
+pub(super) async fn read(paths: &[PathBuf]) -> (Vec<BackedUpFile>, Vec<Error>) {
     let mut files = Vec::new();
     let mut errors = Vec::new();
     for path in paths {
@@ -23,7 +23,7 @@ pub(super) async fn read(paths: &[PathBuf]) -> (Vec<SavedFile>, Vec<Error>) {
             if !found.is_file() || found.len() > FILE_BYTES {
                 return Err(io::Error::other("it is no ordinary file of at most 1 MiB"));
             }
-            Ok(SavedFile {
+            Ok(BackedUpFile {
                 path: path.clone(),
                 mode: found.permissions().mode() & 0o777,
                 contents: tokio::fs::read(path).await?,
@@ -41,7 +41,7 @@ pub(super) async fn read(paths: &[PathBuf]) -> (Vec<SavedFile>, Vec<Error>) {
 }
 
 /// Returns the mode with which `file` is restored. Whoever can forge a backup must not get a program run.
-pub(crate) fn restored_mode(file: &SavedFile) -> u32 {
+pub(crate) fn restored_mode(file: &BackedUpFile) -> u32 {
     file.mode & 0o644
 }
 
@@ -49,7 +49,7 @@ pub(crate) fn restored_mode(file: &SavedFile) -> u32 {
 ///
 /// # Errors
 /// Config, if something else is in its place, or if a link leads out of `root` or belongs to another user.
-pub(crate) fn restore(file: &SavedFile, root: &Path, replaces: bool) -> Result<()> {
+pub(crate) fn restore(file: &BackedUpFile, root: &Path, replaces: bool) -> Result<()> {
     let path = below(root, &file.path);
     let write = || {
         let folder = path.parent().unwrap_or(root);

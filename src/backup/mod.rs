@@ -13,22 +13,23 @@ use std::path::Path;
 use std::sync::Arc;
 
 use driftless_backup::{
-    BackupOrigin, BackupUploader, BrakeState, MemberKind, ProductionClaim, SnapshotInfo,
+    BackedUpBrakeState, BackupContentKind, BackupOriginPipeline, BackupUploader,
+    CompleteBackupSnapshot, ProductionSourceEvidence,
 };
 use driftless_core::error::{Error, Result};
 use driftless_core::failpoint;
 use driftless_core::model::PipelineId;
 use driftless_core::model::{BrakeHold, CheckFinding, DataLayout, TopicPartition};
 use driftless_core::telemetry::waits::waiting;
-use driftless_lifecycle::{PrimaryClaim, SiteName};
+use driftless_lifecycle::{ConfiguredSite, PrimaryClaim};
 use driftless_objects::layout::ObjectLayout;
 use driftless_teleport::cluster_summary::derived_id;
-use driftless_teleport::init::SavedConfig;
+use driftless_teleport::init::BackedUpTeleportConfig;
 use jiff::Timestamp;
 
-use crate::backup::cluster_members::MemberShipping;
-use crate::backup::damage_scanner::SnapshotCensus;
-use crate::config::{AnyPipeline, BackupConfig, BackupMemberConfig, BrakeThreshold, Config};
+use crate::backup::cluster_members::BackupMemberShipper;
+use crate::backup::damage_scanner::SnapshotItemCounter;
+use crate::config::{AnyPipeline, BackupConfig, BackupMemberConfig, Config, DeletionThreshold};
 use crate::pipeline::source_readers::{self, ReadOnlyJournal};
 use crate::pitr::history_writer;
 use crate::recovery::direction;
@@ -55,17 +56,17 @@ pub(crate) fn configured(config: &Config) -> Result<Vec<(AnyPipeline, BackupConf
 }
 
 /// Returns the threshold with which a backup judges the changes itself, because the pipeline has no replica.
-fn own_brake(pipeline: &AnyPipeline) -> Option<BrakeThreshold> {
+fn own_brake(pipeline: &AnyPipeline) -> Option<DeletionThreshold> {
     match &pipeline.dst {
         None => pipeline.brake,
         Some(dst) => {
-            (dst.is_topic() && dst.layout() == DataLayout::Cluster).then(BrakeThreshold::default)
+            (dst.is_topic() && dst.layout() == DataLayout::Cluster).then(DeletionThreshold::default)
         }
     }
 }
 
 /// Returns the threshold with which the changes are judged before they are shipped.
-fn threshold(pipeline: &AnyPipeline) -> Option<BrakeThreshold> {
+fn threshold(pipeline: &AnyPipeline) -> Option<DeletionThreshold> {
     own_brake(pipeline).or(pipeline.brake)
 }
 
@@ -87,7 +88,7 @@ pub(crate) async fn pending(
         log.clone(),
         damage_scanner::rules_of(pipeline, threshold)?,
         accepted,
-        damage_scanner::ReplicaConsent::default(),
+        damage_scanner::OperatorAcceptedDamage::default(),
     )
     .await
 }
@@ -149,7 +150,13 @@ pub(crate) async fn record_acceptance(config: &Config, name: &str) -> Result<()>
     if let Some((backup, pipeline)) = backup.filter(|(_, one)| config.replica_of(one).is_none())
         && let Some(_ownership) = crate::owner::acquire(&local)?
     {
-        back_up(config, &pipeline, &backup, ProductionClaim::Unknown).await?;
+        back_up(
+            config,
+            &pipeline,
+            &backup,
+            ProductionSourceEvidence::Unknown,
+        )
+        .await?;
     }
     Ok(())
 }
@@ -171,7 +178,7 @@ fn uploader(
     timeline: Option<PrimaryClaim>,
 ) -> Result<BackupUploader> {
     let src = &*pipeline.src;
-    let origin = BackupOrigin {
+    let origin = BackupOriginPipeline {
         pipeline: pipeline.name.clone(),
         timeline: timeline.map(Box::new),
         backend: src.backend().to_string(),
@@ -211,7 +218,7 @@ pub struct OnDemandBackup {
     /// The backend that was read.
     pub source: String,
     /// What was written.
-    pub snapshot: SnapshotInfo,
+    pub snapshot: CompleteBackupSnapshot,
     /// Number of saved files.
     pub files: usize,
     /// The pipelines whose audit events or recordings were saved.
@@ -232,7 +239,7 @@ pub(crate) async fn back_up(
     config: &Config,
     pipeline: &AnyPipeline,
     backup: &BackupConfig,
-    standing: ProductionClaim,
+    standing: ProductionSourceEvidence,
 ) -> Result<OnDemandBackup> {
     // A snapshot of an abandoned source would be the newest one, so a restore would undo all since the failover.
     let (primary, timeline) = direction::primary_of(config, pipeline)
@@ -255,7 +262,7 @@ pub(crate) async fn back_up(
         .is_some();
     for member in &backup.members {
         let shipping = async {
-            MemberShipping::open(config, member, primary.direction)?
+            BackupMemberShipper::open(config, member, primary.direction)?
                 .ship_once(uploader.repository(), is_suspect)
                 .await
         };
@@ -308,7 +315,7 @@ async fn take_snapshot(
 ) -> Result<OnDemandBackup> {
     let mut source = config.open_source(primary)?;
     let census = threshold(primary)
-        .map(|threshold| damage_scanner::rules_of(primary, threshold).map(SnapshotCensus::new))
+        .map(|threshold| damage_scanner::rules_of(primary, threshold).map(SnapshotItemCounter::new))
         .transpose()?;
     if let Some(census) = &census {
         source.transform(&(Arc::clone(census) as _));
@@ -316,12 +323,12 @@ async fn take_snapshot(
 
     let local = StateDir::new(&config.state_dir, &primary.name);
     let mut hold = None;
-    let judge = |brake: &mut BrakeState, time| {
+    let judge = |brake: &mut BackedUpBrakeState, time| {
         match &census {
             Some(census) => census
                 .verdict(time)
                 .record(brake, resumed(&local), Some(time)),
-            None => *brake = BrakeState::default(),
+            None => *brake = BackedUpBrakeState::default(),
         }
         hold.clone_from(&brake.hold);
     };
@@ -365,9 +372,9 @@ pub(crate) async fn begin_timeline(config: &Config, view: &ClusterView) {
 
     // The pipeline may point either way.
     let side = if site == replica.destination() {
-        SiteName::Dst
+        ConfiguredSite::Dst
     } else {
-        SiteName::Src
+        ConfiguredSite::Src
     };
     let primary = direction::reader_of(config, replica, view.topology.direction_from(side));
     let Some(backup) = &primary.backup else {
@@ -427,7 +434,7 @@ pub(crate) async fn findings(backup: &BackupConfig, layout: DataLayout) -> Vec<C
     if layout == DataLayout::Cluster {
         let teleport = files
             .iter()
-            .find_map(|file| SavedConfig::parse(&file.contents));
+            .find_map(|file| BackedUpTeleportConfig::parse(&file.contents));
         let kinds: Vec<_> = backup
             .members
             .iter()
@@ -440,7 +447,7 @@ pub(crate) async fn findings(backup: &BackupConfig, layout: DataLayout) -> Vec<C
             ));
         }
 
-        let named = teleport.iter().flat_map(SavedConfig::files);
+        let named = teleport.iter().flat_map(BackedUpTeleportConfig::files);
         for file in named.filter(|file| file.is_file() && !backup.files.contains(file)) {
             found.push(CheckFinding::warning(
                 format!(
@@ -477,13 +484,13 @@ pub(crate) async fn findings(backup: &BackupConfig, layout: DataLayout) -> Vec<C
 }
 
 /// Names the parts of a cluster that a backup with members of these `kinds` lacks.
-pub(crate) fn uncovered(kinds: &[MemberKind], has_config: bool) -> Vec<&'static str> {
-    let has_events = kinds.contains(&MemberKind::Events)
-        || kinds.contains(&MemberKind::Objects(ObjectLayout::Athena));
+pub(crate) fn uncovered(kinds: &[BackupContentKind], has_config: bool) -> Vec<&'static str> {
+    let has_events = kinds.contains(&BackupContentKind::Events)
+        || kinds.contains(&BackupContentKind::Objects(ObjectLayout::Athena));
     let parts = [
         (has_events, "the audit events"),
         (
-            kinds.contains(&MemberKind::Objects(ObjectLayout::Recordings)),
+            kinds.contains(&BackupContentKind::Objects(ObjectLayout::Recordings)),
             "the recordings",
         ),
         (has_config, "teleport.yaml"),
@@ -563,7 +570,7 @@ pub(crate) async fn begin_after_restore(
     )?;
 
     let mut uploader = uploader(pipeline, backup, site_addresses(config, pipeline)?, None)?;
-    uploader.standing = ProductionClaim::Restored;
+    uploader.standing = ProductionSourceEvidence::Restored;
 
     Box::pin(take_snapshot(config, pipeline, backup, &mut uploader))
         .await

@@ -2,7 +2,9 @@
 
 use std::sync::Arc;
 
-use driftless_backup::{BackupOrigin, DownloadedJournal, RestoreWindow, WindowFit};
+use driftless_backup::{
+    BackupOriginPipeline, DownloadedJournal, RestoreWindow, RestoreWindowTolerance,
+};
 use driftless_core::endpoint::{
     BackendRegistration, EndpointSettings, PipelineOptions, SinkEndpoint, SourceEndpoint,
 };
@@ -21,7 +23,7 @@ pub(crate) async fn download(
     backup: &BackupConfig,
     timeline: Option<TimelineId>,
     window: RestoreWindow,
-    fit: WindowFit,
+    fit: RestoreWindowTolerance,
 ) -> Result<Arc<DownloadedJournal>> {
     let repository = backup.open()?;
     let what = format!("the backup in {}", backup.location);
@@ -48,7 +50,7 @@ pub(crate) async fn download_before(
         since: good.or(Some(Timestamp::UNIX_EPOCH)),
         until: hold.before,
     };
-    let download = download(backup, timeline, window, WindowFit::Nearest).await?;
+    let download = download(backup, timeline, window, RestoreWindowTolerance::Nearest).await?;
 
     // Commit times may be rounded down to a second.
     if download.earliest.as_second() > hold.before.unwrap_or(hold.since).as_second() + 1 {
@@ -89,10 +91,10 @@ impl From<Arc<DownloadedJournal>> for ReadOnlyJournal {
 /// # Errors
 /// Config, if this build lacks its backend.
 pub(crate) fn source(
-    origin: &BackupOrigin,
+    origin: &BackupOriginPipeline,
     configured: Option<&Arc<dyn EndpointSettings>>,
 ) -> Result<Arc<dyn EndpointSettings>> {
-    let BackupOrigin {
+    let BackupOriginPipeline {
         backend, dataset, ..
     } = origin;
     if let Some(same) =

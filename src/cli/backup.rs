@@ -3,7 +3,8 @@
 use std::time::Instant;
 
 use driftless_backup::{
-    BackupRepository, BackupVerifyReport, LogEntryManifest, ProductionClaim, SnapshotInfo,
+    BackupEntryManifest, BackupRepository, BackupVerifyReport, CompleteBackupSnapshot,
+    ProductionSourceEvidence,
 };
 use driftless_core::error::{Error, Result};
 use driftless_core::telemetry::waits::waiting;
@@ -14,15 +15,15 @@ use serde_json::json;
 use crate::Replicator;
 use crate::backup::{self, OnDemandBackup};
 use crate::cli::args::{BackupArgs, BackupCommand};
-use crate::cli::exit::ProgramExit;
-use crate::cli::history_archive::{HistoryArchive, window};
+use crate::cli::exit::ProgramExitCode;
+use crate::cli::history_archive::{OpenedHistorySource, window};
 use crate::cli::message::{TerminalColour, UserMessage};
 use crate::cli::print::{ResultPrinter, columns, number, reach, size};
 use crate::cli::{block_on, load};
 use crate::pitr::journal::HistoryBound;
 use crate::pitr::resolver::BackupHistory;
 
-pub(super) fn run(options: &BackupArgs, printer: ResultPrinter) -> Result<ProgramExit> {
+pub(super) fn run(options: &BackupArgs, printer: ResultPrinter) -> Result<ProgramExitCode> {
     let Some(
         command @ (BackupCommand::Ls(args)
         | BackupCommand::Verify { archive: args, .. }
@@ -32,14 +33,14 @@ pub(super) fn run(options: &BackupArgs, printer: ResultPrinter) -> Result<Progra
         return block_on(Box::pin(now(
             &Replicator::new(load(&options.target)?)?,
             if options.production {
-                ProductionClaim::Declared
+                ProductionSourceEvidence::Declared
             } else {
-                ProductionClaim::Unknown
+                ProductionSourceEvidence::Unknown
             },
             printer,
         )));
     };
-    let archive = HistoryArchive::load(args, load)?;
+    let archive = OpenedHistorySource::load(args, load)?;
     block_on(async {
         let mut is_sound = true;
         for backup in archive.backups()? {
@@ -70,19 +71,19 @@ pub(super) fn run(options: &BackupArgs, printer: ResultPrinter) -> Result<Progra
             }
         }
         Ok(if is_sound {
-            ProgramExit::Done
+            ProgramExitCode::Done
         } else {
-            ProgramExit::Different
+            ProgramExitCode::Different
         })
     })
 }
 
 async fn now(
     replicator: &Replicator,
-    standing: ProductionClaim,
+    standing: ProductionSourceEvidence,
     printer: ResultPrinter,
-) -> Result<ProgramExit> {
-    let mut exit = ProgramExit::Done;
+) -> Result<ProgramExitCode> {
+    let mut exit = ProgramExitCode::Done;
     for (pipeline, backup) in backup::configured(replicator.config())? {
         let begun = Instant::now();
         let OnDemandBackup {
@@ -94,7 +95,7 @@ async fn now(
             uri,
             warnings,
         } = backup::back_up(replicator.config(), &pipeline, &backup, standing).await?;
-        let SnapshotInfo {
+        let CompleteBackupSnapshot {
             time, items, bytes, ..
         } = snapshot;
         let seconds = begun.elapsed().as_secs_f64();
@@ -118,7 +119,7 @@ async fn now(
         }
         for error in unread {
             tracing::error!("{error}");
-            exit = ProgramExit::Failed;
+            exit = ProgramExitCode::Failed;
         }
     }
     Ok(exit)
@@ -236,7 +237,7 @@ async fn verify(
 
 /// This machine may know a timeline that has not reached the backup.
 async fn refuse_split_brain(
-    archive: &HistoryArchive,
+    archive: &OpenedHistorySource,
     backup: &crate::config::BackupConfig,
 ) -> Result<()> {
     let history = BackupHistory::open(&archive.config, backup.clone(), None).await?;
@@ -282,7 +283,9 @@ async fn prune(
 }
 
 /// Names the backup of a copy of the cluster.
-pub(super) fn about_branch((branch, newest): &(BackupRepository, LogEntryManifest)) -> UserMessage {
+pub(super) fn about_branch(
+    (branch, newest): &(BackupRepository, BackupEntryManifest),
+) -> UserMessage {
     UserMessage::of(format!(
         "a copy of the cluster in {} has its own branch, which {}; `--from {}` reads it",
         newest.origin.sites.join(" and "),

@@ -9,7 +9,7 @@ use crate::cli::message::{TerminalStyle, UserMessage};
 
 /// Where the answers to a command's questions come from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum AnswerSource {
+pub(super) enum PromptAnswerSource {
     /// The operator types them.
     Terminal,
     /// `--yes` has given them all.
@@ -18,7 +18,7 @@ pub(super) enum AnswerSource {
     Nobody,
 }
 
-impl From<AssumeYes> for AnswerSource {
+impl From<AssumeYes> for PromptAnswerSource {
     fn from(AssumeYes { yes }: AssumeYes) -> Self {
         if yes {
             Self::AssumedYes
@@ -30,7 +30,7 @@ impl From<AssumeYes> for AnswerSource {
     }
 }
 
-impl AnswerSource {
+impl PromptAnswerSource {
     /// Whether a question would get an answer.
     pub(super) fn can_answer(self) -> bool {
         self != Self::Nobody

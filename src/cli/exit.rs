@@ -16,7 +16,7 @@ use crate::cli::message::{self, TerminalStyle};
 
 /// The exit codes of the program. Never change them, because scripts depend on them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ProgramExit {
+pub enum ProgramExitCode {
     /// The command has done its work.
     Done = 0,
     /// The command has failed.
@@ -29,13 +29,13 @@ pub enum ProgramExit {
     Different = 4,
 }
 
-impl From<ProgramExit> for std::process::ExitCode {
-    fn from(exit: ProgramExit) -> Self {
+impl From<ProgramExitCode> for std::process::ExitCode {
+    fn from(exit: ProgramExitCode) -> Self {
         Self::from(exit as u8)
     }
 }
 
-impl From<&Error> for ProgramExit {
+impl From<&Error> for ProgramExitCode {
     fn from(error: &Error) -> Self {
         match error.kind() {
             ErrorKind::Stopped => Self::Done,
@@ -54,15 +54,15 @@ impl From<&Error> for ProgramExit {
 }
 
 /// Writes an error to stderr as the last output, with a line for each remedy, and returns the exit code.
-pub(crate) fn report(error: &Error, json: bool) -> ProgramExit {
-    let exit = ProgramExit::from(error);
-    if exit != ProgramExit::Done {
+pub(crate) fn report(error: &Error, json: bool) -> ProgramExitCode {
+    let exit = ProgramExitCode::from(error);
+    if exit != ProgramExitCode::Done {
         write_line(&format!("{error:#}"), error.remedies(), exit, json);
     }
     exit
 }
 
-fn write_line(sentence: &str, remedies: &[RemedyCommand], exit: ProgramExit, json: bool) {
+fn write_line(sentence: &str, remedies: &[RemedyCommand], exit: ProgramExitCode, json: bool) {
     // A server's message may contain line breaks, but one error must stay one line.
     let sentence = sentence.split_whitespace().collect::<Vec<_>>().join(" ");
     let text = if json {
@@ -90,8 +90,8 @@ pub(crate) fn install_panic_hook(json: bool) {
         {
             std::thread::park();
         }
-        write_line(&describe(info), &[], ProgramExit::Failed, json);
-        std::process::exit(i32::from(ProgramExit::Failed as u8));
+        write_line(&describe(info), &[], ProgramExitCode::Failed, json);
+        std::process::exit(i32::from(ProgramExitCode::Failed as u8));
     }));
 }
 

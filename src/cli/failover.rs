@@ -12,8 +12,8 @@ use driftless_core::model::ConsentScope;
 use serde_json::json;
 
 use crate::cli::args::{GateArgs, PromoteArgs};
-use crate::cli::confirm::{AnswerSource, ask};
-use crate::cli::exit::ProgramExit;
+use crate::cli::confirm::{PromptAnswerSource, ask};
+use crate::cli::exit::ProgramExitCode;
 use crate::cli::message::{TerminalColour, UserMessage};
 use crate::cli::print::{ResultPrinter, line};
 use crate::cli::{receipts, signals};
@@ -35,7 +35,7 @@ pub(super) async fn promote(
     options: &PromoteArgs,
     identity: Option<BackupKeyring>,
     printer: ResultPrinter,
-) -> Result<ProgramExit> {
+) -> Result<ProgramExitCode> {
     let PromoteArgs {
         to,
         at,
@@ -91,7 +91,7 @@ pub(super) async fn promote(
         printer.say(&UserMessage::of(
             "Dry run: nothing speaks against this promotion, and nothing was changed.",
         ))?;
-        return Ok(ProgramExit::Done);
+        return Ok(ProgramExitCode::Done);
     }
     let promoted = if planned {
         let servers: Vec<_> = failover
@@ -139,12 +139,12 @@ pub(super) async fn promote(
             .iter()
             .try_for_each(|one| printer.report("confirmed", one, &receipts::confirmed(one)))?;
     }
-    hook.map(|()| ProgramExit::Done)
+    hook.map(|()| ProgramExitCode::Done)
 }
 
 /// Shows the previews of a promotion, asks about them, and prints its receipts.
 struct PromotionDialogue {
-    answers: AnswerSource,
+    answers: PromptAnswerSource,
     printer: ResultPrinter,
     /// The last preview of each pipeline, if it is on the screen that the receipt goes to.
     shown: BTreeMap<String, UserMessage>,
@@ -325,9 +325,9 @@ fn confirm(
 /// Shows what the brake holds. Accepts all of it after a yes; if nobody can answer, only what the holds name.
 pub(super) async fn resume(
     replicator: &Replicator,
-    answers: AnswerSource,
+    answers: PromptAnswerSource,
     printer: ResultPrinter,
-) -> Result<ProgramExit> {
+) -> Result<ProgramExitCode> {
     let replicator = replicator.oriented().await?;
     let resumption = replicator.prepare_resume().await?;
     for preview in resumption.previews() {
@@ -368,21 +368,21 @@ pub(super) async fn resume(
     if all.is_empty() && alarms.is_empty() {
         printer.say(&UserMessage::of("The brake holds nothing."))?;
     }
-    Ok(ProgramExit::Done)
+    Ok(ProgramExitCode::Done)
 }
 
 pub(super) async fn failback(
     replicator: &Replicator,
     print_iam: bool,
     printer: ResultPrinter,
-) -> Result<ProgramExit> {
+) -> Result<ProgramExitCode> {
     if print_iam {
         let config = replicator.config();
 
         crate::commands::iam::policies(&[config, &direction::all_reversed(config)?])?
             .iter()
             .try_for_each(|policy| printer.policy(policy))?;
-        return Ok(ProgramExit::Done);
+        return Ok(ProgramExitCode::Done);
     }
     let all = replicator.failback().await?;
     all.iter()
@@ -390,25 +390,25 @@ pub(super) async fn failback(
     printer.say(&receipts::after_failback(
         all.iter().any(|one| one.reversed),
     ))?;
-    Ok(ProgramExit::Done)
+    Ok(ProgramExitCode::Done)
 }
 
 #[cfg(feature = "sqlite")]
 pub(super) async fn drill(
-    archive: &super::HistoryArchive,
+    archive: &super::OpenedHistorySource,
     options: &DrillArgs,
     printer: ResultPrinter,
-) -> Result<ProgramExit> {
+) -> Result<ProgramExitCode> {
     let stopped = signals::listen_quietly()?;
     let mut hangup = signals::hangup()?;
     let program = AuthServerProgram {
         teleport: &options.teleport,
         license: options.license.as_deref(),
     };
-    let mut exit = ProgramExit::Done;
+    let mut exit = ProgramExitCode::Done;
     let mut report = |rehearsal: DrillReport| {
         if !rehearsal.passed {
-            exit = ProgramExit::Failed;
+            exit = ProgramExitCode::Failed;
         }
         printer.report("drill", &rehearsal, &receipts::drill(&rehearsal))
     };
@@ -476,11 +476,11 @@ pub(super) async fn gate(
     config: &Config,
     options: &GateArgs,
     printer: ResultPrinter,
-) -> Result<ProgramExit> {
+) -> Result<ProgramExitCode> {
     let mut has_logged = false;
     loop {
         match Box::pin(gate::gate(config)).await {
-            Ok(gate::GateDecision::Open { is_confirmed }) => {
+            Ok(gate::StartupGateDecision::Open { is_confirmed }) => {
                 let state = if is_confirmed {
                     "open"
                 } else {
@@ -491,9 +491,9 @@ pub(super) async fn gate(
                     &json!({ "open": true, "confirmed": is_confirmed }),
                     &line(format!("{state}: an auth server may start here")),
                 )?;
-                return Ok(ProgramExit::Done);
+                return Ok(ProgramExitCode::Done);
             }
-            Ok(gate::GateDecision::Closed { pipeline, reason }) if !options.wait => {
+            Ok(gate::StartupGateDecision::Closed { pipeline, reason }) if !options.wait => {
                 let value = json!({
                     "open": false,
                     "pipeline": pipeline,
@@ -507,10 +507,10 @@ pub(super) async fn gate(
                 );
                 message.remedies(reason.remedies());
                 printer.report("gate", &value, &message)?;
-                return Ok(ProgramExit::Failed);
+                return Ok(ProgramExitCode::Failed);
             }
             Err(error) if !options.wait || !error.kind().is_transient() => return Err(error),
-            Ok(gate::GateDecision::Closed { reason, .. }) | Err(reason) => {
+            Ok(gate::StartupGateDecision::Closed { reason, .. }) | Err(reason) => {
                 if !std::mem::replace(&mut has_logged, true) {
                     tracing::info!(
                         "waiting until `driftless promote` has made this the live backend: {reason:#}"
@@ -523,11 +523,11 @@ pub(super) async fn gate(
 }
 
 /// Fails unless every destination is the live backend.
-pub(super) async fn refuse_replicas(config: &Config) -> Result<ProgramExit> {
+pub(super) async fn refuse_replicas(config: &Config) -> Result<ProgramExitCode> {
     // Until the promotion, the source is the live store. A reversed pipeline would overwrite it.
     match Box::pin(gate::gate(config)).await? {
-        gate::GateDecision::Open { .. } => Ok(ProgramExit::Done),
-        gate::GateDecision::Closed { pipeline, reason } => {
+        gate::StartupGateDecision::Open { .. } => Ok(ProgramExitCode::Done),
+        gate::StartupGateDecision::Closed { pipeline, reason } => {
             Err(reason.during(format!("reverse {pipeline}")))
         }
     }
@@ -565,9 +565,9 @@ fn protect_like(original: &Path, output: &File) {
 
 pub(super) async fn forget(
     replicator: &Replicator,
-    answers: AnswerSource,
+    answers: PromptAnswerSource,
     printer: ResultPrinter,
-) -> Result<ProgramExit> {
+) -> Result<ProgramExitCode> {
     let confirm = |journals: &[std::path::PathBuf]| {
         let mut listed = UserMessage::default();
         for folder in journals {
@@ -590,5 +590,5 @@ pub(super) async fn forget(
             &UserMessage::of(format!("{name}: {what}")),
         )?;
     }
-    Ok(ProgramExit::Done)
+    Ok(ProgramExitCode::Done)
 }

@@ -1,7 +1,7 @@
 //! `history` and `show`: chooses the journals, and prints. Both block on local files, because the process has nothing
 //! else to do.
 
-use driftless_backup::{RestoreWindow, WindowFit};
+use driftless_backup::{RestoreWindow, RestoreWindowTolerance};
 use driftless_core::convert::columns::text;
 use driftless_core::error::{Error, ErrorKind, Result};
 use driftless_core::model::DataLayout;
@@ -12,18 +12,20 @@ use driftless_journal::time_range;
 use driftless_lifecycle::{TimelineSpan, TimelineTree};
 use driftless_teleport::change_freeze::shell_word;
 use driftless_teleport::resource_name::parts_of_bot;
-use driftless_teleport::undo::{ClusterItems, ResourceDocument, UndoPlan, UndoRemedy};
+use driftless_teleport::undo::{ClusterItems, TctlResourceDocument, UndoPlan, UndoRemedy};
 use jiff::Timestamp;
 use serde_json::json;
 
 use crate::backup::read;
-use crate::cli::args::{ArchiveArgs, HistoryArgs, ShowArgs};
-use crate::cli::exit::ProgramExit;
-use crate::cli::history_archive::{HistoryArchive, window};
+use crate::cli::args::{HistoryArgs, HistorySourceArgs, ShowArgs};
+use crate::cli::exit::ProgramExitCode;
+use crate::cli::history_archive::{OpenedHistorySource, window};
 use crate::cli::message::{TerminalColour, TerminalStyle};
 use crate::cli::print::{ResultPrinter, counted, json_line, line, stdout_style, tell, write};
 use crate::cli::{block_on, require_rows};
-use crate::commands::history::show::{ItemDeletion, ShownItems, live_items, undoable_items};
+use crate::commands::history::show::{
+    ItemDeletion, ItemsAtRecoveryPoint, live_items, undoable_items,
+};
 use crate::commands::history::{
     self, HistoryEntry, HistoryQuery, HistorySummary, ValueDiff, readable,
 };
@@ -32,8 +34,8 @@ use crate::pipeline::source_readers::ReadOnlyJournal;
 use crate::pitr::journal::HistoryBound;
 use crate::pitr::resolver::{BackupHistory, JournalHistory, pause_at, refuse_outrun};
 
-fn load(args: &ArchiveArgs) -> Result<HistoryArchive> {
-    HistoryArchive::load(args, |target| require_rows(super::load(target)?))
+fn load(args: &HistorySourceArgs) -> Result<OpenedHistorySource> {
+    OpenedHistorySource::load(args, |target| require_rows(super::load(target)?))
 }
 
 fn with_day_before(window: RestoreWindow) -> RestoreWindow {
@@ -55,7 +57,7 @@ fn when(time: Option<Timestamp>) -> String {
     time.map_or_else(|| "an unknown time".to_owned(), |time| format!("{time:.0}"))
 }
 
-pub(super) fn history(options: &HistoryArgs, printer: ResultPrinter) -> Result<ProgramExit> {
+pub(super) fn history(options: &HistoryArgs, printer: ResultPrinter) -> Result<ProgramExitCode> {
     let archive = load(&options.archive)?;
     let mut query = HistoryQuery {
         what: options.what.as_deref(),
@@ -83,7 +85,7 @@ pub(super) fn history(options: &HistoryArgs, printer: ResultPrinter) -> Result<P
                 };
                 list_ancestry(&history.timelines, &query, printer, of_journal).await?;
             }
-            return Ok(ProgramExit::Done);
+            return Ok(ProgramExitCode::Done);
         };
 
         let wanted = window(query.since.as_ref(), query.until.as_ref())?;
@@ -95,7 +97,7 @@ pub(super) fn history(options: &HistoryArgs, printer: ResultPrinter) -> Result<P
             list_backup(&archive, &history, span, &query, printer).await
         };
         list_ancestry(&history.timelines, &query, printer, of_backup).await?;
-        Ok(ProgramExit::Done)
+        Ok(ProgramExitCode::Done)
     })
 }
 
@@ -152,7 +154,7 @@ async fn list_ancestry(
 
 /// Lists each series that a backup has of `span`.
 async fn list_backup(
-    archive: &HistoryArchive,
+    archive: &OpenedHistorySource,
     history: &BackupHistory,
     span: &TimelineSpan,
     query: &HistoryQuery<'_>,
@@ -170,7 +172,7 @@ async fn list_backup(
             &history.backup,
             span.timeline,
             window,
-            WindowFit::FirstPart,
+            RestoreWindowTolerance::FirstPart,
         )
         .await
         {
@@ -320,7 +322,7 @@ fn summary_text(
     format!("{name}: {changes}{hidden}; {read} reaches from {from} to {to}\n")
 }
 
-pub(super) fn show(options: &ShowArgs, printer: ResultPrinter) -> Result<ProgramExit> {
+pub(super) fn show(options: &ShowArgs, printer: ResultPrinter) -> Result<ProgramExitCode> {
     let archive = load(&options.archive)?;
     let at = bound(options.at.as_ref())?;
 
@@ -343,13 +345,13 @@ pub(super) fn show(options: &ShowArgs, printer: ResultPrinter) -> Result<Program
             print_items(shown, what, printer)?;
             print_remedies(&shown.remedies, printer)?;
         }
-        Ok(ProgramExit::Done)
+        Ok(ProgramExitCode::Done)
     })
 }
 
 /// Opens the journals that have the moment `at`, or downloads it. Also returns the backup that it came from.
 async fn logs_at(
-    archive: &HistoryArchive,
+    archive: &OpenedHistorySource,
     at: Option<&HistoryBound>,
     options: &ShowArgs,
 ) -> Result<(Vec<(AnyPipeline, ReadOnlyJournal)>, Option<BackupHistory>)> {
@@ -371,11 +373,11 @@ async fn logs_at(
 
 /// Returns all of `what`, or fails. Without a time, one deleted item comes in its last version.
 async fn find_whole(
-    archive: &HistoryArchive,
+    archive: &OpenedHistorySource,
     what: &str,
     at: Option<&HistoryBound>,
     options: &ShowArgs,
-) -> Result<ShownItems> {
+) -> Result<ItemsAtRecoveryPoint> {
     let (mut logs, backup) = logs_at(archive, at, options).await?;
     let mut found = find(archive, &logs, what, at, options)?;
 
@@ -385,7 +387,14 @@ async fn find_whole(
             .span_at(at.and_then(HistoryBound::time))?
             .timeline;
         let day = with_day_before(window(at, at)?);
-        if let Ok(day) = read::download(&history.backup, timeline, day, WindowFit::Nearest).await {
+        if let Ok(day) = read::download(
+            &history.backup,
+            timeline,
+            day,
+            RestoreWindowTolerance::Nearest,
+        )
+        .await
+        {
             logs = vec![archive.reader_of(day)?];
             found.deleted = find(archive, &logs, what, at, options)?.deleted;
         }
@@ -451,11 +460,11 @@ fn similar_name(
 
 /// Prints what takes a cluster from its present state back to `at`.
 async fn show_changed(
-    archive: &HistoryArchive,
+    archive: &OpenedHistorySource,
     at: Option<&HistoryBound>,
     options: &ShowArgs,
     printer: ResultPrinter,
-) -> Result<ProgramExit> {
+) -> Result<ProgramExitCode> {
     let earlier = items_at(&Box::pin(logs_at(archive, at, options)).await?.0, at)?;
     let present = Box::pin(present_items(archive, options)).await?;
     let plan = UndoPlan::new(&earlier, &present, wall_clock(), options.with_secrets);
@@ -472,7 +481,7 @@ async fn show_changed(
         .with_remedy("To see them, add", "--with-secrets"));
     }
 
-    for ResourceDocument { name, value, .. } in &plan.documents {
+    for TctlResourceDocument { name, value, .. } in &plan.documents {
         printer.either(
             &json!({ "name": name, "value": value.to_string() }),
             &format!("{value:#}\n"),
@@ -491,7 +500,7 @@ async fn show_changed(
             printer,
         )?;
     }
-    Ok(ProgramExit::Done)
+    Ok(ProgramExitCode::Done)
 }
 
 fn items_at(
@@ -512,7 +521,7 @@ fn items_at(
 }
 
 /// Reads what the cluster has now. A history lacks the latest changes, and all that came after its writer stopped.
-async fn present_items(archive: &HistoryArchive, options: &ShowArgs) -> Result<ClusterItems> {
+async fn present_items(archive: &OpenedHistorySource, options: &ShowArgs) -> Result<ClusterItems> {
     const ATTEMPT: &str = "compare with the cluster as it is now";
 
     if archive.config.sources().next().is_none() {
@@ -537,7 +546,7 @@ async fn present_items(archive: &HistoryArchive, options: &ShowArgs) -> Result<C
 
 /// Downloads the end of the backup, once that has all changes up to this call.
 async fn present_backup(
-    archive: &HistoryArchive,
+    archive: &OpenedHistorySource,
     options: &ShowArgs,
 ) -> Result<Vec<(AnyPipeline, ReadOnlyJournal)>> {
     /// LIMIT: after how many of its periods without a new end the writer counts as gone.
@@ -590,13 +599,13 @@ fn print_aside(event: &serde_json::Value, text: &str, printer: ResultPrinter) ->
 }
 
 fn find(
-    archive: &HistoryArchive,
+    archive: &OpenedHistorySource,
     logs: &[(AnyPipeline, ReadOnlyJournal)],
     what: &str,
     at: Option<&HistoryBound>,
     options: &ShowArgs,
-) -> Result<ShownItems> {
-    let mut all = ShownItems::default();
+) -> Result<ItemsAtRecoveryPoint> {
+    let mut all = ItemsAtRecoveryPoint::default();
     for (pipeline, log) in logs {
         let mut shown = history::show::show(log, &*pipeline.src, what, at, options.with_secrets)?;
         // Such a time would be refused, and a backup takes no position.
@@ -623,7 +632,7 @@ fn find(
     Ok(all)
 }
 
-fn print_items(all: &ShownItems, what: &str, printer: ResultPrinter) -> Result<()> {
+fn print_items(all: &ItemsAtRecoveryPoint, what: &str, printer: ResultPrinter) -> Result<()> {
     for (name, value) in &all.items {
         match what.starts_with('/') && !printer.json {
             true => printer.bytes(value, &readable(value))?,
@@ -639,8 +648,8 @@ fn print_items(all: &ShownItems, what: &str, printer: ResultPrinter) -> Result<(
 const NO_SNAPSHOT: &str = "no snapshot reaches that moment without a gap";
 
 /// Says why there is nothing to show. Does not repeat the user's words, which may name a token.
-fn absence(shown: &ShownItems, options: &ShowArgs) -> Error {
-    let ArchiveArgs {
+fn absence(shown: &ItemsAtRecoveryPoint, options: &ShowArgs) -> Error {
+    let HistorySourceArgs {
         target, identity, ..
     } = &options.archive;
     let timeline = options.timeline.chosen.map(|name| name.to_string());

@@ -12,15 +12,15 @@ use jiff::Timestamp;
 use tempfile::TempDir;
 
 use crate::backup::{configured, read};
-use crate::cli::args::{ArchiveArgs, ConfigArgs, TimelineArg};
+use crate::cli::args::{ConfigArgs, HistorySourceArgs, TimelineArg};
 use crate::cli::message;
 use crate::config::{self, AnyPipeline, BackupConfig, Config, PipelineConfig};
 use crate::pipeline::source_readers::ReadOnlyJournal;
 use crate::pitr::journal::HistoryBound;
-use crate::pitr::resolver::{BackupHistory, JournalHistory, TimeOrigin, point_at};
+use crate::pitr::resolver::{BackupHistory, JournalHistory, RecoveryTimeOrigin, point_at};
 
 /// What the options of such a command name.
-pub(super) struct HistoryArchive {
+pub(super) struct OpenedHistorySource {
     /// Without a file, it has no pipeline.
     pub config: Config,
     /// The backup of `--from`.
@@ -41,10 +41,10 @@ pub(super) fn identity(file: Option<&Path>) -> Result<Option<BackupKeyring>> {
         .ok_or_else(|| failed("it has no line with a valid key, AGE-SECRET-KEY-1…"))
 }
 
-impl HistoryArchive {
+impl OpenedHistorySource {
     /// Reads the identity, and the configuration with `load`.
     pub(super) fn load(
-        args: &ArchiveArgs,
+        args: &HistorySourceArgs,
         load: impl FnOnce(&ConfigArgs) -> Result<Config>,
     ) -> Result<Self> {
         let keys = identity(args.identity.as_deref())?;
@@ -174,7 +174,9 @@ impl HistoryArchive {
             let Some(history) = self.backup_history(timeline).await? else {
                 return Ok(None);
             };
-            let download = history.download(window(at, at)?, TimeOrigin::Named).await?;
+            let download = history
+                .download(window(at, at)?, RecoveryTimeOrigin::Named)
+                .await?;
             Ok::<_, Error>(Some((history, download)))
         };
         match Box::pin(downloading).await {

@@ -4,11 +4,11 @@ use std::io::Write as _;
 
 use driftless_backup::BackupKeyring;
 use driftless_core::error::{Error, Result};
-use driftless_teleport::init::{BackupRequest, ClusterFileFormat, InitRequest};
+use driftless_teleport::init::{ClusterFileFormat, InitBackupOptions, InitRequest};
 use serde_json::json;
 
 use crate::cli::args::InitArgs;
-use crate::cli::confirm::AnswerSource;
+use crate::cli::confirm::PromptAnswerSource;
 use crate::cli::message::UserMessage;
 use crate::cli::print::ResultPrinter;
 use crate::commands::init;
@@ -33,11 +33,13 @@ pub(super) fn run(options: &InitArgs, printer: ResultPrinter) -> Result<()> {
         .map(|uri| (uri, BackupKeyring::generate()));
     let journal_key = driftless_journal::generate_key()?;
     let request = InitRequest {
-        backup: backup.as_ref().map(|(uri, (_, recipient))| BackupRequest {
-            uri,
-            recipient: recipient.reveal(),
-            journal_key: journal_key.reveal(),
-        }),
+        backup: backup
+            .as_ref()
+            .map(|(uri, (_, recipient))| InitBackupOptions {
+                uri,
+                recipient: recipient.reveal(),
+                journal_key: journal_key.reveal(),
+            }),
         input,
         standby: options.standby.as_deref(),
         to_state: options.to_state.as_deref(),
@@ -51,7 +53,7 @@ pub(super) fn run(options: &InitArgs, printer: ResultPrinter) -> Result<()> {
             return Ok(true);
         }
         let question = "May `driftless run` turn on the stream?";
-        AnswerSource::from(options.assume).agrees_to(UserMessage::of(ABOUT_STREAMS), question)
+        PromptAnswerSource::from(options.assume).agrees_to(UserMessage::of(ABOUT_STREAMS), question)
     })?;
     for warning in &written.warnings {
         tracing::warn!("{warning}");

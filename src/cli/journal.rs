@@ -2,20 +2,20 @@
 
 use driftless_core::error::Result;
 use driftless_core::model::commit_time;
-use driftless_journal::{JournalSnapshot, ReaderCursor, SegmentInfo};
+use driftless_journal::{JournalReaderCursor, JournalSnapshot, SegmentInfo};
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
 use crate::cli::args::{ConfigArgs, JournalCommand};
-use crate::cli::exit::ProgramExit;
+use crate::cli::exit::ProgramExitCode;
 use crate::cli::load;
 use crate::cli::print::{ResultPrinter, columns, line, number, size};
 use crate::pipeline::source_readers::ReadOnlyJournal;
 use crate::pitr::journal::{self, JournalCheckReport, JournalListing};
 
 /// Runs one of the commands of `journal`. It may block on local files, because the process has nothing else to do.
-pub(super) fn run(what: &JournalCommand, printer: ResultPrinter) -> Result<ProgramExit> {
-    let mut exit = ProgramExit::Done;
+pub(super) fn run(what: &JournalCommand, printer: ResultPrinter) -> Result<ProgramExitCode> {
+    let mut exit = ProgramExitCode::Done;
     match what {
         JournalCommand::Ls(target) => {
             let logs = match target.pipelines.is_empty() {
@@ -31,7 +31,7 @@ pub(super) fn run(what: &JournalCommand, printer: ResultPrinter) -> Result<Progr
             for log in logs(target)? {
                 let checked = journal::verify(&log)?;
                 if !checked.sound {
-                    exit = ProgramExit::Different;
+                    exit = ProgramExitCode::Different;
                 }
                 printer.either(&checked, &checked_text(&checked))?;
             }
@@ -69,7 +69,7 @@ fn listing_value(listing: &JournalListing) -> Value {
             "encrypted": s.key.is_some(), "damage": s.damage,
         })
     };
-    let reader = |(reader, bytes): &(ReaderCursor, u64)| {
+    let reader = |(reader, bytes): &(JournalReaderCursor, u64)| {
         json!({
             "name": reader.name, "needs": reader.sequence, "bytes": bytes, "moved": commit_time(reader.moved),
             "outrun": reader.outrun,

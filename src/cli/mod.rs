@@ -37,17 +37,17 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use args::{
-    ArchiveArgs, CheckArgs, Cli, CliCommand, ConfigArgs, FollowArgs, InitArgs, LogFormat,
-    OutputArgs, OverwriteArgs, SidesArgs, StatusArgs,
+    CheckArgs, Cli, CliCommand, ConfigArgs, ConfigOrUrisArgs, HistorySourceArgs, InitArgs,
+    LogFormat, OutputArgs, OverwriteArgs, ReplicationArgs, StatusArgs,
 };
 use driftless_core::error::{Error, Result};
 use driftless_core::model::FindingSeverity;
 use driftless_core::telemetry::waits;
 use driftless_engine::admission::Overrides;
-use history_archive::HistoryArchive;
+use history_archive::OpenedHistorySource;
 use print::ResultPrinter;
 use rustix::process::geteuid;
-use status_watch::WatchScreen;
+use status_watch::StatusWatchScreen;
 
 use self::telemetry::LogLineFormat;
 use crate::config::{self, Config};
@@ -55,14 +55,14 @@ use crate::recovery::direction;
 use crate::state_dir::StateDir;
 use crate::{CheckResult, ProtectionLevel, Replicator};
 
-pub use exit::ProgramExit;
+pub use exit::ProgramExitCode;
 
 /// LIMIT: how long a finished command waits for calls that nothing needs any more, and that cannot be cancelled: the
 /// lookup of a name in a lost region, or a read from its file system.
 const SHUTDOWN: Duration = Duration::from_millis(250);
 
 /// Runs the program: parses the command line, does the work, reports an error, and returns the exit code.
-pub fn main() -> ProgramExit {
+pub fn main() -> ProgramExitCode {
     let Cli {
         command, output, ..
     } = match Cli::read() {
@@ -71,9 +71,9 @@ pub fn main() -> ProgramExit {
         Err(error) => {
             drop(error.print());
             return if error.use_stderr() {
-                ProgramExit::Usage
+                ProgramExitCode::Usage
             } else {
-                ProgramExit::Done
+                ProgramExitCode::Done
             };
         }
     };
@@ -88,7 +88,7 @@ pub fn main() -> ProgramExit {
             verbose: output.verbose > 0,
         },
     );
-    if geteuid() != started_as && !matches!(done, Ok(ProgramExit::Done)) {
+    if geteuid() != started_as && !matches!(done, Ok(ProgramExitCode::Done)) {
         tracing::info!(
             "this command ran as {}, who owns `state_dir` or its folder",
             run_as_owner::name(geteuid().as_raw())
@@ -150,8 +150,8 @@ fn block_on<T>(command: impl Future<Output = Result<T>>) -> Result<T> {
 }
 
 /// Runs a command. [`load`] may change the user, so it must come before [`block_on`].
-fn run(command: &CliCommand, printer: ResultPrinter) -> Result<ProgramExit> {
-    let to_write = |options: &FollowArgs| {
+fn run(command: &CliCommand, printer: ResultPrinter) -> Result<ProgramExitCode> {
+    let to_write = |options: &ReplicationArgs| {
         load_to_write(
             &options.sides,
             options.overwrite,
@@ -161,7 +161,7 @@ fn run(command: &CliCommand, printer: ResultPrinter) -> Result<ProgramExit> {
     };
     match command {
         CliCommand::Init(options) if options.reverse => reverse(options, printer),
-        CliCommand::Init(options) => init::run(options, printer).map(|()| ProgramExit::Done),
+        CliCommand::Init(options) => init::run(options, printer).map(|()| ProgramExitCode::Done),
         CliCommand::Status(options) => {
             block_on(status(&as_the_service(&options.sides)?, options, printer))
         }
@@ -200,7 +200,7 @@ fn run(command: &CliCommand, printer: ResultPrinter) -> Result<ProgramExit> {
         )),
         #[cfg(feature = "sqlite")]
         CliCommand::Drill(options) => block_on(Box::pin(failover::drill(
-            &HistoryArchive::load(&options.archive, load)?,
+            &OpenedHistorySource::load(&options.archive, load)?,
             options,
             printer,
         ))),
@@ -262,11 +262,11 @@ fn run(command: &CliCommand, printer: ResultPrinter) -> Result<ProgramExit> {
         CliCommand::Journal(what) => journal::run(what, printer),
         CliCommand::Schema => printer
             .text(include_str!("../../packaging/clone.schema.json"))
-            .map(|()| ProgramExit::Done),
+            .map(|()| ProgramExitCode::Done),
         CliCommand::Completions { shell } => {
-            man_pages::completions(*shell, printer).map(|()| ProgramExit::Done)
+            man_pages::completions(*shell, printer).map(|()| ProgramExitCode::Done)
         }
-        CliCommand::Man { dir } => man_pages::pages(dir).map(|()| ProgramExit::Done),
+        CliCommand::Man { dir } => man_pages::pages(dir).map(|()| ProgramExitCode::Done),
         #[cfg(feature = "sqlite")]
         CliCommand::Demo(options) => block_on(demo::run(options, printer)),
         #[cfg(not(feature = "sqlite"))]
@@ -276,7 +276,7 @@ fn run(command: &CliCommand, printer: ResultPrinter) -> Result<ProgramExit> {
     }
 }
 
-fn reverse(options: &InitArgs, printer: ResultPrinter) -> Result<ProgramExit> {
+fn reverse(options: &InitArgs, printer: ResultPrinter) -> Result<ProgramExitCode> {
     let target = &ConfigArgs {
         config: options.config.clone(),
         pipelines: options.pipelines.clone(),
@@ -294,23 +294,23 @@ fn reverse(options: &InitArgs, printer: ResultPrinter) -> Result<ProgramExit> {
         &text?,
         printer,
     )
-    .map(|()| ProgramExit::Done)
+    .map(|()| ProgramExitCode::Done)
 }
 
 async fn drop_slot(
     config: &Config,
     target: &ConfigArgs,
     printer: ResultPrinter,
-) -> Result<ProgramExit> {
+) -> Result<ProgramExitCode> {
     let dropped =
         crate::commands::drop_slot::drop_slot(config, !target.pipelines.is_empty()).await?;
     dropped
         .iter()
         .try_for_each(|dropped| printer.dropped(dropped))?;
     Ok(if dropped.iter().any(|dropped| dropped.stays) {
-        ProgramExit::Failed
+        ProgramExitCode::Failed
     } else {
-        ProgramExit::Done
+        ProgramExitCode::Done
     })
 }
 
@@ -319,12 +319,12 @@ async fn check(
     replicator: &Replicator,
     options: &CheckArgs,
     printer: ResultPrinter,
-) -> Result<ProgramExit> {
+) -> Result<ProgramExitCode> {
     if options.print_iam {
         crate::commands::iam::policies(&[replicator.config()])?
             .iter()
             .try_for_each(|policy| printer.policy(policy))?;
-        return Ok(ProgramExit::Done);
+        return Ok(ProgramExitCode::Done);
     }
     let mut findings = replicator.oriented().await?.check().await;
     if options.test_notify {
@@ -346,9 +346,9 @@ async fn check(
         .any(|finding| finding.severity == FindingSeverity::Error);
     printer.findings(findings)?;
     Ok(if wrong {
-        ProgramExit::Failed
+        ProgramExitCode::Failed
     } else {
-        ProgramExit::Done
+        ProgramExitCode::Done
     })
 }
 
@@ -357,7 +357,7 @@ async fn status(
     replicator: &Replicator,
     options: &StatusArgs,
     printer: ResultPrinter,
-) -> Result<ProgramExit> {
+) -> Result<ProgramExitCode> {
     if !options.watch {
         let (views, known) = Box::pin(replicator.report()).await;
         printer.status(&views)?;
@@ -365,35 +365,35 @@ async fn status(
         let is_wanting = options.check && views.verdict.level != ProtectionLevel::Protected;
         return known.map(|()| {
             if is_wanting {
-                ProgramExit::Failed
+                ProgramExitCode::Failed
             } else {
-                ProgramExit::Done
+                ProgramExitCode::Done
             }
         });
     }
 
     let stop = signals::listen_quietly()?;
-    let mut screen = WatchScreen::default();
+    let mut screen = StatusWatchScreen::default();
     loop {
         // Ignore the error: the table marks the status as unknown, and the next refresh tries again.
         let (views, _) = tokio::select! {
             biased;
-            () = stop.cancelled() => return Ok(ProgramExit::Done),
+            () = stop.cancelled() => return Ok(ProgramExitCode::Done),
             looked = Box::pin(replicator.report()) => looked,
         };
         if !printer.draw(&views, &mut screen)? {
-            return Ok(ProgramExit::Done);
+            return Ok(ProgramExitCode::Done);
         }
         let pause = tokio::time::timeout(Duration::from_secs(1), stop.cancelled());
         if pause.await.is_ok() {
-            return Ok(ProgramExit::Done);
+            return Ok(ProgramExitCode::Done);
         }
     }
 }
 
 /// Reads the configuration like [`load`], and adds what the command line allows.
 fn load_to_write(
-    sides: &SidesArgs,
+    sides: &ConfigOrUrisArgs,
     overwrite: OverwriteArgs,
     replace_copy: bool,
     takeover: bool,
@@ -414,7 +414,7 @@ fn load_to_write(
 }
 
 /// Opens the pipelines for a command whose only permission is `--replace-copy`.
-fn replacing(sides: &SidesArgs, replace_copy: bool) -> Result<Replicator> {
+fn replacing(sides: &ConfigOrUrisArgs, replace_copy: bool) -> Result<Replicator> {
     let permissions = Overrides {
         replace_copy,
         ..Overrides::default()
@@ -426,8 +426,11 @@ fn replacing(sides: &SidesArgs, replace_copy: bool) -> Result<Replicator> {
 }
 
 /// Reads the configuration of `restore` or `replay`.
-fn load_for_history(args: &ArchiveArgs, overwrite: OverwriteArgs) -> Result<HistoryArchive> {
-    let mut archive = HistoryArchive::load(args, |target| require_rows(load(target)?))?;
+fn load_for_history(
+    args: &HistorySourceArgs,
+    overwrite: OverwriteArgs,
+) -> Result<OpenedHistorySource> {
+    let mut archive = OpenedHistorySource::load(args, |target| require_rows(load(target)?))?;
     archive.config.permissions.overwrite_live_cluster = overwrite.overwrite_live_cluster;
     Ok(archive)
 }
@@ -445,7 +448,7 @@ fn require_rows(config: Config) -> Result<Config> {
 }
 
 /// Opens the pipelines for a command that tells an operator why the service does not run.
-fn as_the_service(sides: &SidesArgs) -> Result<Replicator> {
+fn as_the_service(sides: &ConfigOrUrisArgs) -> Result<Replicator> {
     let config = load_sides(sides)?;
     for finding in
         run_as_owner::unreadable_files(sides.target.config.path(), &config.referenced_files)
@@ -456,7 +459,7 @@ fn as_the_service(sides: &SidesArgs) -> Result<Replicator> {
 }
 
 /// Like [`load`], unless two URIs stand in for the file.
-fn load_sides(SidesArgs { target, src, dst }: &SidesArgs) -> Result<Config> {
+fn load_sides(ConfigOrUrisArgs { target, src, dst }: &ConfigOrUrisArgs) -> Result<Config> {
     let (Some(src), Some(dst)) = (src, dst) else {
         return load(target);
     };

@@ -17,7 +17,7 @@ use serde::Serialize;
 use serde_json::json;
 
 use crate::cli::message::{self, COLUMNS, TerminalColour, TerminalStyle, UserMessage};
-use crate::pipeline::live_status::ObjectStatus;
+use crate::pipeline::live_status::ObjectReplicaStatus;
 use crate::pipeline::reports::{
     CheckResult, CloneReport, DroppedSlotReport, IamPolicyReport, VerifyReport,
 };
@@ -501,12 +501,12 @@ fn sentence(view: &PipelineStatus) -> String {
 }
 
 fn objects_sentence(
-    ObjectStatus {
+    ObjectReplicaStatus {
         listed,
         left_out,
         awaited,
         ..
-    }: &ObjectStatus,
+    }: &ObjectReplicaStatus,
 ) -> String {
     let which = if *left_out == 0 {
         "every object".to_owned()

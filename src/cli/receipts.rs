@@ -12,10 +12,10 @@ use crate::cli::message::{TerminalColour, UserMessage};
 use crate::cli::print::{counted, number};
 #[cfg(feature = "sqlite")]
 use crate::commands::drill::DrillReport;
-use crate::commands::resume::{HeldChanges, HoldPreview};
+use crate::commands::resume::{BrakeHoldPreview, HeldChanges};
 use crate::verdict::span;
 use crate::{
-    FailedBack, OperatorStep, OverwrittenItems, PromotedObjects, PromotionReceipt,
+    FailbackReport, OperatorStep, OverwrittenItems, PromotedObjectCounts, PromotionReceipt,
     RunningClusterEvidence, SourceHealth,
 };
 
@@ -155,7 +155,7 @@ fn add_warnings(message: &mut UserMessage, all: &[String]) {
 }
 
 /// Says all that waits behind a hold.
-pub(super) fn hold_preview(preview: &HoldPreview) -> UserMessage {
+pub(super) fn hold_preview(preview: &BrakeHoldPreview) -> UserMessage {
     let mut message = UserMessage::of(format!("{}:", preview.name));
     message.append(held_changes(&preview.held));
 
@@ -209,7 +209,7 @@ fn by_class(counts: &BTreeMap<impl AsRef<str>, u64>) -> String {
     all.join(", ")
 }
 
-fn promotion_of_objects(receipt: &PromotionReceipt, objects: &PromotedObjects) -> UserMessage {
+fn promotion_of_objects(receipt: &PromotionReceipt, objects: &PromotedObjectCounts) -> UserMessage {
     let left_out = objects.left_out;
     let what = match (objects.count, &receipt.last_change) {
         (Some(count), _) if left_out == 0 => {
@@ -318,8 +318,8 @@ fn proxy(confirmed: &RunningClusterEvidence) -> UserMessage {
     }
 }
 
-pub(super) fn failed_back(done: &FailedBack) -> UserMessage {
-    let FailedBack {
+pub(super) fn failed_back(done: &FailbackReport) -> UserMessage {
+    let FailbackReport {
         pipeline,
         from,
         to,

@@ -14,8 +14,8 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 use crate::cli::args::ReplayArgs;
-use crate::cli::exit::ProgramExit;
-use crate::cli::history_archive::{HistoryArchive, window};
+use crate::cli::exit::ProgramExitCode;
+use crate::cli::history_archive::{OpenedHistorySource, window};
 use crate::cli::message::UserMessage;
 use crate::cli::print::{ResultPrinter, columns, counted, number};
 use crate::cli::{progress, signals, test_cluster};
@@ -26,13 +26,13 @@ use crate::pipeline::reports::{PlannedChanges, ReplayReport};
 use crate::pipeline::source_readers::ReadOnlyJournal;
 use crate::pitr::journal::HistoryBound;
 use crate::pitr::replay::{self, ReplayOptions, dry_run};
-use crate::pitr::resolver::{JournalHistory, TimeOrigin, prove_in_journal};
+use crate::pitr::resolver::{JournalHistory, RecoveryTimeOrigin, prove_in_journal};
 
 pub(super) async fn replay(
-    archive: HistoryArchive,
+    archive: OpenedHistorySource,
     options: &ReplayArgs,
     printer: ResultPrinter,
-) -> Result<ProgramExit> {
+) -> Result<ProgramExitCode> {
     let wanted = ReplayOptions {
         since: options.since.parse()?,
         until: options.until.as_deref().map(str::parse).transpose()?,
@@ -48,7 +48,7 @@ pub(super) async fn replay(
                 history
                     .download(
                         window(Some(&wanted.since), wanted.until.as_ref())?,
-                        TimeOrigin::Named,
+                        RecoveryTimeOrigin::Named,
                     )
                     .await?,
             )
@@ -81,7 +81,7 @@ pub(super) async fn replay(
                 &source.reader,
                 &source.log,
                 until,
-                TimeOrigin::Named,
+                RecoveryTimeOrigin::Named,
             ))
             .await?;
         }
@@ -101,7 +101,7 @@ pub(super) async fn replay(
             value["classes"] = to_json(&planned)?;
             printer.event("dry_run", &value, &dry_run_text(&whole, &planned))?;
         }
-        return Ok(ProgramExit::Done);
+        return Ok(ProgramExitCode::Done);
     }
     let stop = signals::listen()?;
     each(
@@ -149,7 +149,7 @@ pub(super) type HistoryTargets = Vec<(RestoreSource, Arc<dyn EndpointSettings>)>
 
 /// Opens the histories that have `time`. For a `test_cluster`, only those of a cluster's state.
 pub(super) async fn histories(
-    archive: &HistoryArchive,
+    archive: &OpenedHistorySource,
     download: Option<Arc<DownloadedJournal>>,
     to: Option<&str>,
     chosen: Option<TimelineName>,
@@ -194,7 +194,10 @@ pub(super) async fn histories(
 }
 
 /// Returns the pipelines that write `histories` to their destinations.
-fn aim(archive: &HistoryArchive, histories: HistoryTargets) -> Result<(Config, PipelineJournals)> {
+fn aim(
+    archive: &OpenedHistorySource,
+    histories: HistoryTargets,
+) -> Result<(Config, PipelineJournals)> {
     let mut config = Config {
         pipelines: Vec::new(),
         ..archive.config.clone()
@@ -215,7 +218,7 @@ pub(super) async fn each<T: Serialize>(
     printer: ResultPrinter,
     describe: impl Fn(&T, f64) -> UserMessage,
     mut work: impl AsyncFnMut(&PipelineConfig, &ReadOnlyJournal, LiveStatus) -> Result<Option<T>>,
-) -> Result<ProgramExit> {
+) -> Result<ProgramExitCode> {
     for pipeline in &config.pipelines {
         let begun = Instant::now();
         let name = &pipeline.name;
@@ -232,7 +235,7 @@ pub(super) async fn each<T: Serialize>(
         value["seconds"] = json!(seconds);
         printer.report("done", &value, &describe(&done, seconds))?;
     }
-    Ok(ProgramExit::Done)
+    Ok(ProgramExitCode::Done)
 }
 
 fn to_json(value: &impl Serialize) -> Result<Value> {

@@ -7,8 +7,8 @@ use driftless_core::error::Result;
 use tokio_util::sync::CancellationToken;
 
 use super::telemetry;
-use crate::cli::args::{FollowArgs, VerifyArgs};
-use crate::cli::exit::ProgramExit;
+use crate::cli::args::{ReplicationArgs, VerifyArgs};
+use crate::cli::exit::ProgramExitCode;
 use crate::cli::print::ResultPrinter;
 use crate::cli::status_server::{DashboardData, StatusServer};
 use crate::cli::{progress, signals, systemd};
@@ -17,9 +17,9 @@ use crate::{Replicator, VerifyOptions};
 
 pub(super) async fn run(
     replicator: &Replicator,
-    options: &FollowArgs,
+    options: &ReplicationArgs,
     printer: ResultPrinter,
-) -> Result<ProgramExit> {
+) -> Result<ProgramExitCode> {
     let stopped = signals::listen()?;
     let config = replicator.config();
     let controller = replicator.controller()?;
@@ -69,10 +69,13 @@ pub(super) async fn run(
     let running = Box::pin(replicator.control(controller, &stopped));
     progress::during(shown, !printer.json, running)
         .await
-        .map(|()| ProgramExit::Done)
+        .map(|()| ProgramExitCode::Done)
 }
 
-pub(super) async fn clone(replicator: &Replicator, printer: ResultPrinter) -> Result<ProgramExit> {
+pub(super) async fn clone(
+    replicator: &Replicator,
+    printer: ResultPrinter,
+) -> Result<ProgramExitCode> {
     let stop = signals::listen()?;
     // After a signal, the first copy says that it was stopped.
     let oriented = stop
@@ -87,7 +90,7 @@ pub(super) async fn clone(replicator: &Replicator, printer: ResultPrinter) -> Re
             &progress::during(vec![job.status.clone()], !printer.json, job.copy(&stop)).await?,
         )?;
     }
-    Ok(ProgramExit::Done)
+    Ok(ProgramExitCode::Done)
 }
 
 /// Runs the command `verify`.
@@ -95,13 +98,13 @@ pub(super) async fn compare(
     replicator: &Replicator,
     options: &VerifyArgs,
     printer: ResultPrinter,
-) -> Result<ProgramExit> {
+) -> Result<ProgramExitCode> {
     let replicator = if options.repair {
         replicator.oriented_to_write().await?
     } else {
         replicator.oriented().await?
     };
-    let mut exit = ProgramExit::Done;
+    let mut exit = ProgramExitCode::Done;
     let options = VerifyOptions {
         repair: options.repair,
         contents: options.contents,
@@ -115,7 +118,7 @@ pub(super) async fn compare(
             .try_for_each(|(what, key)| printer.difference(what, key))?;
         printer.verified(&verified)?;
         if !verified.equal {
-            exit = ProgramExit::Different;
+            exit = ProgramExitCode::Different;
         }
     }
     Ok(exit)

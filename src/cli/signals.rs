@@ -7,7 +7,7 @@ use driftless_core::error::{Error, Result};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
-use crate::cli::exit::ProgramExit;
+use crate::cli::exit::ProgramExitCode;
 use crate::pipeline::scratch_folder;
 
 /// Listens for signals. The first signal cancels the returned token, and logs how to stop at once.
@@ -38,7 +38,7 @@ pub(crate) fn exit_without_scratch() -> Result<()> {
         stop.cancelled().await;
         scratch_folder::remove_all();
         tracing::error!("interrupted; run the same command again to finish it");
-        std::process::exit(i32::from(ProgramExit::Failed as u8));
+        std::process::exit(i32::from(ProgramExitCode::Failed as u8));
     });
     Ok(())
 }
@@ -61,7 +61,7 @@ fn start(say: fn()) -> Result<CancellationToken> {
                     "stopped at once; the next start continues from the last checkpoint"
                 );
                 scratch_folder::remove_all();
-                std::process::exit(i32::from(ProgramExit::Failed as u8));
+                std::process::exit(i32::from(ProgramExitCode::Failed as u8));
             }
             again = true;
             say();

@@ -29,10 +29,10 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::telemetry;
-use crate::cli::page::history::PageHistory;
-use crate::cli::page::{PipelineInfo, page};
+use crate::cli::page::history::StatusPageHistory;
+use crate::cli::page::{StatusPagePipeline, page};
 use crate::config::AnyPipeline;
-use crate::daemon::pipelines::{PipelineRoster, RosterEntry};
+use crate::daemon::pipelines::{PipelineRoster, PipelineRosterEntry};
 use crate::daemon::verdict_monitor::ProtectionMonitor;
 use crate::pipeline::http_server::serve;
 use crate::pipeline::protection_overview::{ProtectionOverview, RecentChangeFollower};
@@ -57,7 +57,7 @@ pub(crate) struct DashboardData {
     /// The recorded metrics.
     pub metrics: PrometheusHandle,
     /// What each pipeline did in the last hours.
-    histories: Mutex<BTreeMap<String, PageHistory>>,
+    histories: Mutex<BTreeMap<String, StatusPageHistory>>,
     overviews: Mutex<Vec<ProtectionOverview>>,
     /// What the journals of each pipeline can restore, while somebody looks at the page.
     periods: Mutex<BTreeMap<String, HistoryPeriods>>,
@@ -90,7 +90,7 @@ impl DashboardData {
         }
     }
 
-    fn pipelines(&self) -> Vec<RosterEntry> {
+    fn pipelines(&self) -> Vec<PipelineRosterEntry> {
         self.roster.borrow().entries.clone()
     }
 
@@ -100,7 +100,7 @@ impl DashboardData {
 
     /// Returns the reasons why the process is not ready: one line for each pipeline that is not ready.
     pub(crate) fn unready(&self) -> Vec<String> {
-        let reason = |entry: &RosterEntry| {
+        let reason = |entry: &PipelineRosterEntry| {
             let status = entry.status.get();
             unready(&status, entry.lag_budget)
                 .map(|why| printable(&format!("{}: {why}", status.name)))
@@ -115,9 +115,9 @@ impl DashboardData {
         let overviews = self.overviews.lock();
         let periods = self.periods.lock();
         let entries = self.pipelines();
-        let none = PageHistory::default();
+        let none = StatusPageHistory::default();
         let shown = entries.iter().map(
-            |RosterEntry {
+            |PipelineRosterEntry {
                  status,
                  lag_budget: budget,
                  sides,
@@ -128,7 +128,7 @@ impl DashboardData {
                 let overview = overviews
                     .iter()
                     .find(|one| one.pipeline.name == status.name);
-                PipelineInfo {
+                StatusPagePipeline {
                     budget: *budget,
                     periods: periods.get(&status.name),
                     overview,
@@ -433,7 +433,7 @@ mod tests {
         });
         let metrics = telemetry::start_metrics().unwrap();
         let sides = ["sqlite /a".to_owned(), "sqlite /b".to_owned()];
-        let entries = vec![RosterEntry {
+        let entries = vec![PipelineRosterEntry {
             status: shared,
             lag_budget: Duration::from_secs(5),
             sides,

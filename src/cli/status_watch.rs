@@ -27,7 +27,7 @@ const HEAD: [(&str, usize); 5] = [
 ];
 
 /// Earlier readings of a pipeline, from which the screen computes its rate and time left.
-struct StatusReadings {
+struct PreviousStatusReadings {
     /// The time of the last refresh, and the number of changes that the pipeline had written.
     last: (Instant, u64),
     /// When this screen first saw the first copy in progress, and how many ranges were finished at that time.
@@ -36,11 +36,11 @@ struct StatusReadings {
 
 /// Draws the status of all pipelines, and remembers what it needs for rates.
 #[derive(Default)]
-pub(crate) struct WatchScreen {
-    seen: BTreeMap<String, StatusReadings>,
+pub(crate) struct StatusWatchScreen {
+    seen: BTreeMap<String, PreviousStatusReadings>,
 }
 
-impl WatchScreen {
+impl StatusWatchScreen {
     /// Returns the screen for a terminal with `width` columns. `clock` is the time to show.
     pub(crate) fn draw(
         &mut self,
@@ -66,7 +66,7 @@ impl WatchScreen {
             let seen = self
                 .seen
                 .entry(view.name.clone())
-                .or_insert(StatusReadings {
+                .or_insert(PreviousStatusReadings {
                     last: (now, view.changes),
                     copy: (now, view.ranges_done),
                 });
@@ -164,7 +164,11 @@ fn colour(view: &PipelineStatus) -> TerminalColour {
 impl ResultPrinter {
     /// Draws the status of every pipeline on `screen`, if stdout is a terminal, and otherwise prints it. Returns false
     /// if stdout is closed.
-    pub(crate) fn draw(self, views: &ProcessStatus, screen: &mut WatchScreen) -> Result<bool> {
+    pub(crate) fn draw(
+        self,
+        views: &ProcessStatus,
+        screen: &mut StatusWatchScreen,
+    ) -> Result<bool> {
         match terminal_width(std::io::stdout()).filter(|_| !self.json) {
             Some(width) => write(&screen.draw(views, width, &time(wall_clock()), Instant::now())),
             None => self.status(views),
@@ -222,7 +226,7 @@ mod tests {
                 ),
             ],
         };
-        let mut screen = WatchScreen::default();
+        let mut screen = StatusWatchScreen::default();
         let begun = Instant::now();
         screen.draw(&views(100, 1), 80, "12:00:00", begun);
         for width in [80, 200] {

@@ -7,23 +7,23 @@ use driftless_core::timing::wall_clock;
 use driftless_core::yaml::write::printable;
 
 use crate::cli::args::TailArgs;
-use crate::cli::exit::ProgramExit;
+use crate::cli::exit::ProgramExitCode;
 use crate::cli::message::{TerminalColour, TerminalStyle};
 use crate::cli::print::{ResultPrinter, line, stdout_style, tell, write};
 use crate::cli::signals;
-use crate::commands::tail::{ChangeFeed, ShownChange};
+use crate::commands::tail::{DisplayedChange, TailCommandFeed};
 
-pub(super) async fn run(options: &TailArgs, printer: ResultPrinter) -> Result<ProgramExit> {
+pub(super) async fn run(options: &TailArgs, printer: ResultPrinter) -> Result<ProgramExitCode> {
     let stop = signals::listen_quietly()?;
     let printed = stop
         .run_until_cancelled(Box::pin(print_changes(options, printer)))
         .await;
-    printed.transpose().map(|_| ProgramExit::Done)
+    printed.transpose().map(|_| ProgramExitCode::Done)
 }
 
 async fn print_changes(options: &TailArgs, printer: ResultPrinter) -> Result<()> {
     let what = options.what.as_deref();
-    let mut feed = ChangeFeed::open(&options.src, what, options.with_secrets).await?;
+    let mut feed = TailCommandFeed::open(&options.src, what, options.with_secrets).await?;
 
     let holds = match feed.dataset() {
         DatasetKind::Cluster if options.with_secrets => ", a Teleport cluster, WITH its secrets",
@@ -58,7 +58,7 @@ async fn print_changes(options: &TailArgs, printer: ResultPrinter) -> Result<()>
 
 fn readable(
     row: RowChange<'_>,
-    ShownChange { name, value }: &ShownChange,
+    DisplayedChange { name, value }: &DisplayedChange,
     style: TerminalStyle,
 ) -> String {
     let (colour, action) = match row.op {

@@ -3,7 +3,7 @@
 //! One error does not hide another: after an error, `check` continues with every other check that is still possible.
 
 use driftless_core::endpoint::{
-    BackendInspector, ItemCapacity, SchemaAlignment, SinkEndpoint, SourceEndpoint,
+    BackendInspector, ItemSizeLimitProbe, SchemaSyncScope, SinkEndpoint, SourceEndpoint,
 };
 use driftless_core::error::{Error, ErrorKind, Result};
 use driftless_core::live_cluster_guard::LiveClusterGuard as _;
@@ -18,10 +18,11 @@ use driftless_engine::preflight::{self, refusals};
 use crate::commands::snapshot_cost::{cost, monthly};
 use crate::commands::standby;
 use crate::config::{
-    AnyPipeline, Config, DestinationSlot, ObjectPipeline, PipelineConfig, SnapshotConfig,
+    AnyPipeline, Config, DestinationSettingsField, ObjectPipelineConfig, PipelineConfig,
+    SnapshotConfig,
 };
 use crate::notify::{WebhookNotifier, WebhookPayload};
-use crate::objects::{self, ObjectRoute};
+use crate::objects::{self, OpenObjectPipeline};
 use crate::owner;
 use crate::pipeline::open_pipeline::OpenPipeline;
 use crate::pipeline::probe::{inspect, is_copied_once};
@@ -32,13 +33,16 @@ use crate::verdict::ProtectionLevel;
 use crate::{Replicator, backup};
 
 /// Returns the findings about a pipeline that copies objects.
-pub(crate) async fn check_objects(config: &Config, pipeline: &ObjectPipeline) -> Vec<CheckResult> {
+pub(crate) async fn check_objects(
+    config: &Config,
+    pipeline: &ObjectPipelineConfig,
+) -> Vec<CheckResult> {
     let mut findings = FindingCollector {
         name: pipeline.name.clone(),
         list: Vec::new(),
         failed: Vec::new(),
     };
-    match ObjectRoute::open(config, pipeline) {
+    match OpenObjectPipeline::open(config, pipeline) {
         Ok(route) => {
             let found = waiting(
                 format!("the listings of {}", pipeline.name),
@@ -180,7 +184,7 @@ impl FindingCollector {
     async fn with_history(
         mut self,
         config: &Config,
-        pipeline: &PipelineConfig<impl DestinationSlot>,
+        pipeline: &PipelineConfig<impl DestinationSettingsField>,
     ) -> Vec<CheckResult> {
         self.add_all("journal", source_readers::findings(config, pipeline));
         if let Some(backup) = &pipeline.backup {
@@ -345,7 +349,7 @@ impl FindingCollector {
         match Box::pin(crate::pipeline::schema_sync::align(
             route,
             None,
-            SchemaAlignment::Compare,
+            SchemaSyncScope::Compare,
         ))
         .await
         {
@@ -409,7 +413,7 @@ impl FindingCollector {
         let needs_scan = route.pipeline.src.backend() != route.pipeline.dst.backend()
             && route.is_cluster()
             && !is_billed;
-        let Some(capacity @ ItemCapacity { limit, .. }) =
+        let Some(capacity @ ItemSizeLimitProbe { limit, .. }) =
             route.sink.capacity.as_ref().filter(|_| needs_scan)
         else {
             return;

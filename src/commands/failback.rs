@@ -24,7 +24,7 @@ use driftless_engine::preflight::holds_data;
 use driftless_engine::preflight::refusals::refusals;
 use driftless_engine::status::PipelinePhase;
 use driftless_lifecycle::{
-    AdvisedCommand, LifecycleCommand, SiteName, TransitionAction, TransitionOverrides,
+    AdvisedCommand, ConfiguredSite, LifecycleCommand, TransitionAction, TransitionOverrides,
 };
 use jiff::Timestamp;
 use serde::Serialize;
@@ -35,7 +35,7 @@ use crate::commands::promote::mark_primary::drop_slot;
 use crate::config::{Config, PipelineConfig, SnapshotConfig};
 use crate::daemon::command_lock::CommandLock;
 use crate::daemon::pipelines::OpenedPipelines;
-use crate::objects::{ObjectRoute, one_shot};
+use crate::objects::{OpenObjectPipeline, one_shot};
 use crate::owner;
 use crate::pipeline::live_status::LiveStatus;
 use crate::pipeline::open_pipeline::OpenPipeline;
@@ -45,14 +45,14 @@ use crate::pipeline::status::was_consistent;
 use crate::pipeline::{copy, hold, pipeline_builder, probe};
 use crate::recovery::direction::{self, ClusterDirections};
 use crate::recovery::execute::release;
-use crate::recovery::guard::WritePermit;
-use crate::recovery::observe::{ClusterView, CommandFacts};
+use crate::recovery::guard::DestinationWritePermit;
+use crate::recovery::observe::{ClusterView, CommandEvidence};
 use crate::recovery::sites::ClusterSites;
 use crate::state_dir::StateDir;
 
 /// What a failback did to one pipeline. Field names are stable: scripts read them.
 #[derive(Clone, Debug, Serialize)]
-pub struct FailedBack {
+pub struct FailbackReport {
     /// The pipeline's name.
     pub pipeline: String,
     /// The live backend.
@@ -73,7 +73,7 @@ pub struct FailedBack {
 /// # Errors
 /// Config, if a pipeline was not promoted or cannot be reversed, and whatever refuses `run`. Transient, if a side does
 /// not answer.
-pub(crate) async fn failback(config: &Config) -> Result<Vec<FailedBack>> {
+pub(crate) async fn failback(config: &Config) -> Result<Vec<FailbackReport>> {
     let written = &config.without_captures()?;
     let mut turns = Vec::new();
     for sites in ClusterSites::all(written)? {
@@ -85,7 +85,7 @@ pub(crate) async fn failback(config: &Config) -> Result<Vec<FailedBack>> {
         );
     }
 
-    let directions = |source: fn(SiteName) -> SiteName| -> ClusterDirections {
+    let directions = |source: fn(ConfiguredSite) -> ConfiguredSite| -> ClusterDirections {
         let one = |turn: &ClusterFailback| {
             (
                 turn.view.sites.name().to_owned(),
@@ -95,7 +95,7 @@ pub(crate) async fn failback(config: &Config) -> Result<Vec<FailedBack>> {
         turns.iter().map(one).collect()
     };
     let before = direction::apply(written, &directions(|replica| replica))?;
-    let after = direction::apply(written, &directions(SiteName::other))?;
+    let after = direction::apply(written, &directions(ConfiguredSite::other))?;
 
     let mut routes = Vec::new();
     for pipeline in &after.pipelines {
@@ -149,7 +149,7 @@ pub(crate) async fn failback(config: &Config) -> Result<Vec<FailedBack>> {
 struct ClusterFailback {
     view: ClusterView,
     actions: Vec<TransitionAction>,
-    replica: SiteName,
+    replica: ConfiguredSite,
 }
 
 impl ClusterFailback {
@@ -176,7 +176,7 @@ impl ClusterFailback {
         let Some(&TransitionAction::ReplicateTo(replica)) = actions.last() else {
             return Err(Error::bug("the life cycle names no replica"));
         };
-        if replica == SiteName::Src {
+        if replica == ConfiguredSite::Src {
             direction::refuse_one_way_cluster(written, sites.name())?;
         }
 
@@ -346,10 +346,10 @@ async fn decide(
         accept_held: config.permissions.replace_copy,
         ..TransitionOverrides::default()
     };
-    let facts = CommandFacts {
+    let facts = CommandEvidence {
         overrides,
         primary_damage: damage,
-        ..CommandFacts::default()
+        ..CommandEvidence::default()
     };
     view.decide_with(LifecycleCommand::Failback, facts).await
 }
@@ -364,7 +364,7 @@ async fn fetch_events(config: &Config, pipeline: &PipelineConfig) -> Result<()> 
     };
     let mut route = OpenPipeline::open(config, &adding)?;
     // The log is append-only, so this changes nothing that the cluster has written.
-    route.permit = WritePermit::Granted;
+    route.permit = DestinationWritePermit::Granted;
     let owner = owner::identify(&route.local)?;
 
     release(&route.sink, &route.id, &owner, None).await?;
@@ -390,7 +390,7 @@ async fn complete_replicas(config: &Config, routes: &[OpenPipeline]) -> Result<(
     };
     for route in routes {
         if route.source.topic.is_some()
-            || !probe::ObservedRecord::read(route)
+            || !probe::ObservedPipelineRecord::read(route)
                 .await?
                 .is_run_elsewhere(route, route.timing.limits.long_owner_watch())
                 .await?
@@ -545,7 +545,7 @@ async fn until(routes: &[OpenPipeline], is_reached: impl Fn(&Checkpoint) -> bool
 /// Copies the missing objects. None is ever removed, so a failure loses nothing.
 async fn copy_objects(config: &Config) {
     for pipeline in &config.object_pipelines {
-        let copied = async { one_shot::copy(&ObjectRoute::open(config, pipeline)?).await };
+        let copied = async { one_shot::copy(&OpenObjectPipeline::open(config, pipeline)?).await };
         match Box::pin(copied).await {
             Ok(copied) => tracing::info!(
                 "copied {} objects from {} to {}",
@@ -564,7 +564,7 @@ fn report(
     config: &Config,
     slices: &[PipelineConfig],
     turns: &[ClusterFailback],
-) -> Result<FailedBack> {
+) -> Result<FailbackReport> {
     let route = OpenPipeline::open(config, &slices[0])?;
     let folders: Vec<_> = slices
         .iter()
@@ -576,7 +576,7 @@ fn report(
     let since = turn
         .and_then(|turn| turn.view.topology.timeline().fork())
         .map(|fork| fork.began);
-    Ok(FailedBack {
+    Ok(FailbackReport {
         pipeline: TopicPartition::pipeline(&slices[0].name).to_owned(),
         reversed: slices[0].is_reversed(),
         partly_elsewhere: route.is_cluster() && !turn.is_some_and(ClusterFailback::is_copied_here),

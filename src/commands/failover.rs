@@ -6,14 +6,14 @@ use driftless_core::endpoint::PipelineSide;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{DataLayout, TopicPartition};
 use driftless_engine::admission::Overrides;
-use driftless_lifecycle::SiteName;
+use driftless_lifecycle::ConfiguredSite;
 use futures_util::future::{join_all, try_join_all};
 
 use crate::commands::promote::{
     self, FailoverOptions, PromotedDestinations, PromotionCandidate, PromotionReceipt, StopServers,
 };
 use crate::config::{Config, PipelineConfig};
-use crate::objects::ObjectRoute;
+use crate::objects::OpenObjectPipeline;
 use crate::pipeline::open_pipeline::OpenPipeline;
 use crate::recovery::direction::{self, ClusterDirections};
 use crate::recovery::observe::{ClusterView, own_record};
@@ -24,7 +24,7 @@ pub struct PreparedFailover {
     config: Config,
     replicas: Vec<PromotionCandidate>,
     /// The pipelines that copy objects, and whether their sides have answered.
-    objects: Vec<(ObjectRoute, Result<()>)>,
+    objects: Vec<(OpenObjectPipeline, Result<()>)>,
     object_previews: Vec<PromotionReceipt>,
     source_lost: bool,
 }
@@ -108,8 +108,8 @@ impl PreparedFailover {
         let mut directions = ClusterDirections::new();
         for view in &mut views {
             let to = match options.to {
-                Some(PipelineSide::Source) => SiteName::Src,
-                Some(PipelineSide::Sink) => SiteName::Dst,
+                Some(PipelineSide::Source) => ConfiguredSite::Src,
+                Some(PipelineSide::Sink) => ConfiguredSite::Dst,
                 None => view.replica_site().await?,
             };
             view.insist_on(to).await;
@@ -135,7 +135,7 @@ impl PreparedFailover {
         let routes = config
             .object_pipelines
             .iter()
-            .map(|pipeline| ObjectRoute::open(&config, pipeline));
+            .map(|pipeline| OpenObjectPipeline::open(&config, pipeline));
         let routes = routes.collect::<Result<Vec<_>>>()?;
         let (replicas, answers) = tokio::join!(
             try_join_all(config.replicas().into_iter().map(|slices| Box::pin(
@@ -298,7 +298,7 @@ fn view_of(views: &[ClusterView], pipeline: &PipelineConfig) -> ClusterView {
 }
 
 /// Fails if only audit events or recordings are chosen, and their cluster still runs elsewhere.
-fn refuse_without_state(written: &Config, view: &ClusterView, to: SiteName) -> Result<()> {
+fn refuse_without_state(written: &Config, view: &ClusterView, to: ConfiguredSite) -> Result<()> {
     let state = view.sites.name();
     if view.topology.is_promoted(to)
         || written

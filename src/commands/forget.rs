@@ -8,7 +8,7 @@ use std::io;
 use std::path::PathBuf;
 
 use driftless_core::error::{Error, Result};
-use driftless_journal::{LocalDisk, ReaderCursor};
+use driftless_journal::{JournalReaderCursor, LocalJournalDisk};
 use driftless_lifecycle::LifecycleCommand;
 
 use crate::backup;
@@ -19,12 +19,12 @@ use crate::pipeline::open_pipeline::OpenPipeline;
 use crate::pipeline::{hold, probe, replaced_items, source_readers};
 use crate::pitr::history_writer;
 use crate::recovery::execute::release;
-use crate::recovery::observe::CommandFacts;
+use crate::recovery::observe::CommandEvidence;
 use crate::recovery::sites::ClusterSites;
 use crate::state_dir::StateDir;
 
 /// A folder below `state_dir`: that of a pipeline to remove, or of its reader.
-struct LocalFolder<'c> {
+struct PipelineStateFolder<'c> {
     /// The pipeline that it is removed for.
     pipeline: &'c str,
     local: StateDir,
@@ -59,9 +59,9 @@ pub(crate) async fn forget(
             return Err(runs(&pipeline.name));
         }
         if !pipeline.dst.is_topic() {
-            let facts = CommandFacts {
+            let facts = CommandEvidence {
                 hold: hold::edit(&route, |known| known).await?,
-                ..CommandFacts::default()
+                ..CommandEvidence::default()
             };
             let mut view = ClusterSites::open(config, pipeline)?
                 .observe_briefly()
@@ -169,7 +169,7 @@ pub(crate) async fn forget(
     }
     for (
         name,
-        LocalFolder {
+        PipelineStateFolder {
             pipeline,
             local,
             others,
@@ -178,8 +178,9 @@ pub(crate) async fn forget(
     ) in &folders
     {
         for journal in local.journals().into_iter().filter(|_| !others.is_empty()) {
-            cursors(config)
-                .try_for_each(|cursor| ReaderCursor::remove(&LocalDisk::at(&journal), &cursor))?;
+            cursors(config).try_for_each(|cursor| {
+                JournalReaderCursor::remove(&LocalJournalDisk::at(&journal), &cursor)
+            })?;
         }
         if (others.is_empty() || name == pipeline) && local.dir().is_dir() {
             done.push(((*pipeline).to_owned(), clear(local, !others.is_empty())?));
@@ -197,7 +198,7 @@ fn held(name: &str, log: &source_readers::ReadOnlyJournal) -> Error {
 }
 
 /// Finds out who else needs the folder `name`. If nobody does, locks its journal.
-fn lock<'c>(config: &Config, name: &str, pipeline: &'c str) -> Result<LocalFolder<'c>> {
+fn lock<'c>(config: &Config, name: &str, pipeline: &'c str) -> Result<PipelineStateFolder<'c>> {
     let local = StateDir::new(&config.state_dir, name);
     let staying = config
         .unselected
@@ -207,7 +208,7 @@ fn lock<'c>(config: &Config, name: &str, pipeline: &'c str) -> Result<LocalFolde
     for journal in local.journals() {
         // The journal also knows the pipelines of other files.
         others.extend(
-            ReaderCursor::all(&LocalDisk::at(&journal))?
+            JournalReaderCursor::all(&LocalJournalDisk::at(&journal))?
                 .into_iter()
                 .map(|cursor| cursor.name),
         );
@@ -223,7 +224,7 @@ fn lock<'c>(config: &Config, name: &str, pipeline: &'c str) -> Result<LocalFolde
     } else {
         Vec::new()
     };
-    Ok(LocalFolder {
+    Ok(PipelineStateFolder {
         pipeline,
         local,
         others: others.into_iter().collect(),

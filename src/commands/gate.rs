@@ -1,16 +1,16 @@
 //! `gate`: says whether auth servers may start on the `dst` of a file, whichever way its pipelines point.
 
 use driftless_core::error::{Error, Result};
-use driftless_lifecycle::{LifecycleCommand, Refusal, SiteName, TopologyCertainty};
+use driftless_lifecycle::{ConfiguredSite, LifecycleCommand, Refusal, TopologyCertainty};
 use futures_util::future::try_join_all;
 
 use crate::config::Config;
-use crate::recovery::observe::CommandFacts;
+use crate::recovery::observe::CommandEvidence;
 use crate::recovery::sites::ClusterSites;
 
 /// Whether auth servers may start.
 #[derive(Debug)]
-pub enum GateDecision {
+pub enum StartupGateDecision {
     /// They may.
     Open {
         /// Whether the other site has answered. If not, it may have been promoted since.
@@ -29,42 +29,42 @@ pub enum GateDecision {
 ///
 /// # Errors
 /// If `dst` does not answer. Config, if it is the primary and has lost the cluster.
-pub(crate) async fn gate(written: &Config) -> Result<GateDecision> {
+pub(crate) async fn gate(written: &Config) -> Result<StartupGateDecision> {
     let clusters = ClusterSites::all(&written.without_captures()?)?;
     let mut are_confirmed = true;
     for gate in try_join_all(clusters.iter().map(|sites| Box::pin(of_cluster(sites)))).await? {
         match gate {
-            GateDecision::Open { is_confirmed } => are_confirmed &= is_confirmed,
-            closed @ GateDecision::Closed { .. } => return Ok(closed),
+            StartupGateDecision::Open { is_confirmed } => are_confirmed &= is_confirmed,
+            closed @ StartupGateDecision::Closed { .. } => return Ok(closed),
         }
     }
-    Ok(GateDecision::Open {
+    Ok(StartupGateDecision::Open {
         is_confirmed: are_confirmed,
     })
 }
 
-async fn of_cluster(sites: &ClusterSites) -> Result<GateDecision> {
+async fn of_cluster(sites: &ClusterSites) -> Result<StartupGateDecision> {
     let mut view = sites.observe().await;
-    view.insist_on(SiteName::Dst).await;
+    view.insist_on(ConfiguredSite::Dst).await;
     view.try_to_remember();
 
     match view
         .verdict(
-            LifecycleCommand::Gate(SiteName::Dst),
-            CommandFacts::default(),
+            LifecycleCommand::Gate(ConfiguredSite::Dst),
+            CommandEvidence::default(),
         )
         .await?
     {
         Ok(_) => {
-            view.warn_if_unconfirmed(SiteName::Dst);
-            Ok(GateDecision::Open {
+            view.warn_if_unconfirmed(ConfiguredSite::Dst);
+            Ok(StartupGateDecision::Open {
                 is_confirmed: view.topology.certainty() == TopologyCertainty::Known,
             })
         }
         Err(refusal @ (Refusal::Unreachable(_) | Refusal::PrimaryLost(_))) => {
             Err(view.error(&refusal))
         }
-        Err(refusal) => Ok(GateDecision::Closed {
+        Err(refusal) => Ok(StartupGateDecision::Closed {
             pipeline: sites.name().to_owned(),
             reason: view.error(&refusal),
         }),
@@ -81,10 +81,10 @@ pub(crate) async fn wait_for_news(written: &Config) -> Result<()> {
         tokio::time::sleep(written.timing.periods.gate).await;
         for sites in &clusters {
             if sites
-                .observe_only(&[SiteName::Dst])
+                .observe_only(&[ConfiguredSite::Dst])
                 .await
                 .topology
-                .is_promoted(SiteName::Dst)
+                .is_promoted(ConfiguredSite::Dst)
             {
                 return Ok(());
             }

@@ -10,9 +10,9 @@ use crate::recovery::direction;
 
 /// The statements of one policy. Those about one resource are joined, because AWS limits a policy's size.
 #[derive(Clone, Default)]
-struct PolicyStatements(Vec<Value>);
+struct IamPolicyStatements(Vec<Value>);
 
-impl PolicyStatements {
+impl IamPolicyStatements {
     fn add(&mut self, policy: Option<Value>) {
         let policy = policy.unwrap_or_default();
         for new in policy["Statement"].as_array().into_iter().flatten() {
@@ -44,14 +44,14 @@ impl PolicyStatements {
 }
 
 #[derive(Default)]
-struct RolePolicies {
-    driftless: PolicyStatements,
-    auth_servers: PolicyStatements,
-    restore: PolicyStatements,
-    backup_bucket: PolicyStatements,
+struct IamRolePolicies {
+    driftless: IamPolicyStatements,
+    auth_servers: IamPolicyStatements,
+    restore: IamPolicyStatements,
+    backup_bucket: IamPolicyStatements,
 }
 
-impl RolePolicies {
+impl IamRolePolicies {
     fn add(&mut self, config: &Config) -> Result<()> {
         for pipeline in &config.pipelines {
             let route = OpenPipeline::open(config, pipeline)?;
@@ -126,14 +126,14 @@ impl RolePolicies {
 /// # Errors
 /// Config, if a pipeline cannot be opened.
 pub(crate) fn policies(configs: &[&Config]) -> Result<Vec<IamPolicyReport>> {
-    let mut roles = RolePolicies::default();
+    let mut roles = IamRolePolicies::default();
     configs.iter().try_for_each(|config| roles.add(config))?;
     if configs
         .iter()
         .flat_map(|config| config.sources())
         .all(|pipeline| pipeline.backup.is_none())
     {
-        roles.restore = PolicyStatements::default();
+        roles.restore = IamPolicyStatements::default();
     }
 
     let all = [
@@ -158,9 +158,9 @@ pub(crate) fn policies(configs: &[&Config]) -> Result<Vec<IamPolicyReport>> {
 /// # Errors
 /// Config, if a pipeline cannot be opened or reversed.
 pub(crate) fn terraform_variables(config: &Config) -> Result<Option<Value>> {
-    use driftless_objects::settings::{ObjectLocation, ObjectSideSettings};
+    use driftless_objects::settings::{ObjectEndpointSettings, ObjectLocation};
 
-    let bucket = |side: &ObjectSideSettings| match &side.location {
+    let bucket = |side: &ObjectEndpointSettings| match &side.location {
         ObjectLocation::S3(s3) if s3.endpoint.is_none() => Some(json!({
             "name": s3.bucket,
             "region": s3.region,

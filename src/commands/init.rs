@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use driftless_core::error::{Error, Result};
 use driftless_objects::layout::ObjectLayout;
-use driftless_objects::settings::ObjectSideSettings;
+use driftless_objects::settings::ObjectEndpointSettings;
 use driftless_teleport::init::{InitOutput, InitRequest, configuration};
 
 use crate::config;
@@ -45,7 +45,7 @@ pub(crate) fn save_terraform_variables(file: &Path) -> Result<Option<PathBuf>> {
 
 /// Returns the permissions of a backup's writer, and the commands that lock its bucket; `None` for a folder.
 pub(crate) fn protection(uri: &str) -> Option<(String, [String; 2])> {
-    let _location = ObjectSideSettings::parse(uri, ObjectLayout::Backup).ok()?;
+    let _location = ObjectEndpointSettings::parse(uri, ObjectLayout::Backup).ok()?;
     cfg_select! {
         feature = "buckets" => { driftless_objects::bucket::iam::protection(&_location) }
         _ => { None }

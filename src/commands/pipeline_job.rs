@@ -6,8 +6,8 @@ use tokio_util::sync::CancellationToken;
 
 use crate::backup;
 use crate::commands::{check, resume, status};
-use crate::config::{Config, ObjectPipeline, PipelineRef};
-use crate::objects::{ObjectRoute, one_shot};
+use crate::config::{Config, ObjectPipelineConfig, PipelineRef};
+use crate::objects::{OpenObjectPipeline, one_shot};
 use crate::pipeline::live_status::LiveStatus;
 use crate::pipeline::reports::{CheckResult, CloneReport, VerifyReport};
 use crate::pipeline::status::PipelineStatus;
@@ -146,7 +146,7 @@ impl<'c> PipelineJob<'c> {
         ))
     }
 
-    fn open(&self, pipeline: &ObjectPipeline) -> Result<ObjectRoute> {
-        ObjectRoute::open_with(self.config, pipeline, self.status.clone())
+    fn open(&self, pipeline: &ObjectPipelineConfig) -> Result<OpenObjectPipeline> {
+        OpenObjectPipeline::open_with(self.config, pipeline, self.status.clone())
     }
 }

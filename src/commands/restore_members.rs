@@ -4,15 +4,15 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use driftless_backup::{BackupRepository, BackupVerifyReport, MemberKind};
+use driftless_backup::{BackupContentKind, BackupRepository, BackupVerifyReport};
 use driftless_core::convert::AuditEventCodec;
 use driftless_core::endpoint::{EndpointSettings, SinkEndpoint};
 use driftless_core::error::Result;
 use driftless_core::model::{
-    ChangeBatch, ChangeOp, LaneClaim, OwnerId, PipelineId, PipelineScope, RowChange,
+    ChangeBatch, ChangeOp, LaneClaim, OwnerId, PipelineId, RowChange, StoredPipelineSettings,
 };
 use driftless_core::timing::wall_clock;
-use driftless_objects::settings::ObjectSideSettings as ObjectSettings;
+use driftless_objects::settings::ObjectEndpointSettings as ObjectSettings;
 use serde::Serialize;
 
 use crate::backup::read;
@@ -26,14 +26,14 @@ use crate::registry::events;
 const LOOKUPS: usize = 1_000;
 
 /// Where a member is restored.
-pub(crate) enum MemberDestination {
+pub(crate) enum MemberRestoreTarget {
     Events(Arc<dyn EndpointSettings>),
     Objects(Box<ObjectSettings>),
 }
 
 /// What a restore has made of a member. Field names are stable: scripts read them.
 #[derive(Serialize)]
-pub(crate) struct RestoredMember {
+pub(crate) struct MemberRestoreReport {
     /// The name of its pipeline.
     pub name: String,
     /// How many events or objects the destination lacked, and has now.
@@ -44,7 +44,7 @@ pub(crate) struct RestoredMember {
     pub warnings: Vec<String>,
 }
 
-impl MemberDestination {
+impl MemberRestoreTarget {
     /// Returns its address, for messages.
     pub(crate) fn place(&self, config: &Config) -> Result<String> {
         match self {
@@ -59,7 +59,7 @@ impl MemberDestination {
         config: &Config,
         backup: &BackupRepository,
         name: &str,
-    ) -> Result<RestoredMember> {
+    ) -> Result<MemberRestoreReport> {
         let (
             added,
             BackupVerifyReport {
@@ -67,17 +67,23 @@ impl MemberDestination {
             },
         ) = match self {
             Self::Events(dst) => {
-                restore_events(config, &backup.member(name, MemberKind::Events)?, name, dst).await?
+                restore_events(
+                    config,
+                    &backup.member(name, BackupContentKind::Events)?,
+                    name,
+                    dst,
+                )
+                .await?
             }
             Self::Objects(to) => {
-                let member = backup.member(name, MemberKind::Objects(to.layout))?;
+                let member = backup.member(name, BackupContentKind::Objects(to.layout))?;
                 let report = member
                     .restore_objects(&*driftless_objects::open(to)?, to.layout)
                     .await?;
                 (report.entries, report)
             }
         };
-        Ok(RestoredMember {
+        Ok(MemberRestoreReport {
             name: name.to_owned(),
             added,
             missing: damage,
@@ -100,7 +106,8 @@ async fn restore_events(
     name: &str,
     dst: &Arc<dyn EndpointSettings>,
 ) -> Result<(u64, BackupVerifyReport)> {
-    let mut log = EventWriter::open(config, &history_writer::name(name, "restore"), dst).await?;
+    let mut log =
+        AuditEventWriter::open(config, &history_writer::name(name, "restore"), dst).await?;
     let mut reader = member.events();
     while let Some((origin, batches)) = reader.next().await? {
         let source = read::source(&origin, None)?;
@@ -114,7 +121,7 @@ async fn restore_events(
     }
     log.flush().await?;
 
-    let EventWriter {
+    let AuditEventWriter {
         endpoint,
         claim,
         lane,
@@ -136,7 +143,7 @@ async fn restore_events(
 }
 
 /// Adds events to an audit log. The first version of each stays.
-struct EventWriter {
+struct AuditEventWriter {
     endpoint: SinkEndpoint,
     encoder: Arc<dyn AuditEventCodec>,
     claim: LaneClaim,
@@ -148,7 +155,7 @@ struct EventWriter {
     unstorable: u64,
 }
 
-impl EventWriter {
+impl AuditEventWriter {
     async fn open(config: &Config, name: &str, dst: &Arc<dyn EndpointSettings>) -> Result<Self> {
         let encoder = events(&**dst)?;
         let tables = [Arc::clone(encoder.table())];
@@ -162,7 +169,7 @@ impl EventWriter {
             pipeline: PipelineId::new(name),
             lane: 0,
             owner: OwnerId("restore".into()),
-            scope: PipelineScope {
+            scope: StoredPipelineSettings {
                 layout: "audit events of a backup".to_owned(),
                 extent: String::new(),
                 lanes: 1,

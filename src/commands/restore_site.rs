@@ -7,7 +7,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use driftless_backup::{LogEntryManifest, RestoreWindow};
+use driftless_backup::{BackupEntryManifest, RestoreWindow};
 use driftless_core::endpoint::{EndpointSettings, PipelineSide};
 use driftless_core::error::{CommandObjection, Error, ErrorKind, Result};
 use driftless_core::failpoint;
@@ -17,7 +17,7 @@ use driftless_core::page_reader::any_row;
 use driftless_core::timing::wall_clock;
 use driftless_engine::admission::Overrides;
 use driftless_lifecycle::{
-    LifecycleCommand, Refusal, SiteName, SiteRole, TimelineFork, TimelineId, TimelineName,
+    ConfiguredSite, LifecycleCommand, Refusal, SiteRole, TimelineFork, TimelineId, TimelineName,
     TimelineTree, TransitionAction,
 };
 use driftless_teleport::cluster_summary::read_authorities;
@@ -26,9 +26,11 @@ use jiff::Timestamp;
 use serde::Serialize;
 use tokio_util::sync::CancellationToken;
 
-use crate::backup::damage_scanner::ReplicaConsent;
+use crate::backup::damage_scanner::OperatorAcceptedDamage;
 use crate::backup::{self, damage_scanner, read};
-use crate::commands::rewind_review::{EncodedLog, RewindReviewer, add_kept, scratch_route};
+use crate::commands::rewind_review::{
+    JournalWithEncoding, RewindReviewer, add_kept, scratch_route,
+};
 use crate::config::{AnyPipeline, BackupConfig, BackupKeyring, Config, PipelineConfig};
 use crate::daemon::command_lock::CommandLock;
 use crate::owner::{self, PipelineOwnership};
@@ -40,13 +42,13 @@ use crate::pipeline::source_readers::{self, ReadOnlyJournal};
 use crate::pipeline::{ca_pins, copy, pipeline_builder, probe};
 use crate::pitr::journal::HistoryBound;
 use crate::pitr::resolver::{
-    BackupHistory, JournalHistory, TimeOrigin, offer_backup, refuse_outrun,
+    BackupHistory, JournalHistory, RecoveryTimeOrigin, offer_backup, refuse_outrun,
 };
-use crate::pitr::restore::{WriteOptions, restore};
+use crate::pitr::restore::{RestoreWriteOptions, restore};
 use crate::recovery::direction;
 use crate::recovery::execute::release;
-use crate::recovery::guard::WritePermit;
-use crate::recovery::observe::{ClusterView, CommandFacts};
+use crate::recovery::guard::DestinationWritePermit;
+use crate::recovery::observe::{ClusterView, CommandEvidence};
 use crate::recovery::sites::ClusterSites;
 use crate::state_dir::StateDir;
 
@@ -69,7 +71,7 @@ pub struct RestoreOptions {
 
 /// A site that a restore has made the primary. Field names are stable: scripts read them.
 #[derive(Clone, Debug, Serialize)]
-pub struct RestoredSite {
+pub struct SiteRestoreReport {
     /// What was read.
     #[serde(flatten)]
     pub restored: RestoreReport,
@@ -130,7 +132,7 @@ impl RestoreSource {
         let state = local.state();
         let progress = local.progress();
         let accepted = progress.complete.and_then(commit_time).max(state.resumed);
-        let consent = ReplicaConsent {
+        let consent = OperatorAcceptedDamage {
             given: progress.consent,
             applied: accepted,
         };
@@ -159,17 +161,17 @@ impl RestoreSource {
         }
     }
 
-    fn encoded(&self) -> EncodedLog {
-        EncodedLog {
+    fn encoded(&self) -> JournalWithEncoding {
+        JournalWithEncoding {
             log: self.log.clone(),
             source: Arc::clone(&self.reader.src),
         }
     }
 
     /// Opens the end of the history, which may be on a later timeline.
-    async fn newest(&self, config: &Config) -> Result<EncodedLog> {
+    async fn newest(&self, config: &Config) -> Result<JournalWithEncoding> {
         if let Some(backup) = self.backup.clone() {
-            return EncodedLog::of_download(
+            return JournalWithEncoding::of_download(
                 BackupHistory::open(config, backup, self.chosen)
                     .await?
                     .end()
@@ -260,7 +262,7 @@ impl RestoreSource {
 pub(crate) async fn restore_cluster(
     written: &Config,
     options: RestoreOptions,
-) -> Result<RestoredSite> {
+) -> Result<SiteRestoreReport> {
     let no_cluster = || {
         Error::config(
             "cannot restore in place: choose one pipeline that copies all of a cluster's state",
@@ -294,7 +296,7 @@ pub(crate) async fn restore_cluster(
             let (download, default) = match options.at {
                 Some(at) => (
                     history
-                        .download(RestoreWindow::at(at), TimeOrigin::Named)
+                        .download(RestoreWindow::at(at), RecoveryTimeOrigin::Named)
                         .await?,
                     None,
                 ),
@@ -347,7 +349,7 @@ pub(crate) struct SiteRestore<'c> {
     config: &'c Config,
     /// `None` for a cluster without a replica. Its only site has no record.
     sites: Option<ClusterSites>,
-    pub to: SiteName,
+    pub to: ConfiguredSite,
     /// Leads from the history to the site.
     pub pipeline: PipelineConfig,
 }
@@ -389,9 +391,12 @@ impl<'c> SiteRestore<'c> {
         if let Some(replica) = written.replica_of(reader) {
             let sites = ClusterSites::open(written, replica)?;
             let origin = written.origin_of(replica).unwrap_or(replica);
-            let by_settings = [(SiteName::Src, &origin.src), (SiteName::Dst, &replica.dst)]
-                .into_iter()
-                .find_map(|(site, settings)| settings.same_store(&**dst).map(|_| site));
+            let by_settings = [
+                (ConfiguredSite::Src, &origin.src),
+                (ConfiguredSite::Dst, &replica.dst),
+            ]
+            .into_iter()
+            .find_map(|(site, settings)| settings.same_store(&**dst).map(|_| site));
 
             let to = if sites.pair.is_ambiguous(&address) {
                 is_ambiguous = true;
@@ -431,7 +436,7 @@ impl<'c> SiteRestore<'c> {
                 return Ok((is_own || is_recorded).then_some(Self {
                     config: written,
                     sites: None,
-                    to: SiteName::Src,
+                    to: ConfiguredSite::Src,
                     pipeline,
                 }));
             }
@@ -458,7 +463,7 @@ impl<'c> SiteRestore<'c> {
         consent: RestoreConsent,
         status: LiveStatus,
         stop: CancellationToken,
-    ) -> Result<Option<RestoredSite>> {
+    ) -> Result<Option<SiteRestoreReport>> {
         let Self {
             config,
             to,
@@ -500,7 +505,7 @@ impl<'c> SiteRestore<'c> {
             &fill,
             &source.log,
             at,
-            WriteOptions::default(),
+            RestoreWriteOptions::default(),
             status.clone(),
             stop.clone(),
         );
@@ -547,9 +552,9 @@ impl<'c> SiteRestore<'c> {
 
         let mut actions = vec![TransitionAction::Restore(*to)];
         if let Some(view) = &view {
-            let facts = CommandFacts {
+            let facts = CommandEvidence {
                 cluster: contents.id,
-                ..CommandFacts::default()
+                ..CommandEvidence::default()
             };
             actions = view
                 .decide_with(
@@ -563,7 +568,7 @@ impl<'c> SiteRestore<'c> {
                 .await?;
         }
 
-        let mut done = RestoredSite {
+        let mut done = SiteRestoreReport {
             restored,
             primary: route.sink.place.clone(),
             timeline: 1,
@@ -577,7 +582,7 @@ impl<'c> SiteRestore<'c> {
             }
 
             // The site now gets heartbeats of the past, and `Restoring` keeps its gate shut.
-            route.permit = WritePermit::Granted;
+            route.permit = DestinationWritePermit::Granted;
             route.overwrites = true;
             let owner = owner::identify(&local)?;
             for action in &actions {
@@ -750,7 +755,7 @@ impl<'c> SiteRestore<'c> {
         let Some(backup) = &source.backup else {
             return Ok(());
         };
-        let Some(LogEntryManifest {
+        let Some(BackupEntryManifest {
             origin,
             complete: Some(complete),
             brake,
@@ -834,7 +839,7 @@ impl<'c> SiteRestore<'c> {
         }
 
         let backup = view
-            .verdict(LifecycleCommand::Backup, CommandFacts::default())
+            .verdict(LifecycleCommand::Backup, CommandEvidence::default())
             .await?;
         if matches!(
             (at, backup),
@@ -899,7 +904,7 @@ impl<'c> SiteRestore<'c> {
 }
 
 /// Whether this machine has replicated from or to `site`, or the site itself has a record.
-async fn is_recorded(sites: &ClusterSites, site: SiteName) -> bool {
+async fn is_recorded(sites: &ClusterSites, site: ConfiguredSite) -> bool {
     let address = &sites.pair.addresses[site];
     let forks = sites.cached_timelines();
     let mut forks = forks.iter().filter_map(|claim| claim.timeline.fork());

@@ -4,11 +4,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use driftless_core::damage_policy::ItemWeight;
+use driftless_core::damage_policy::ItemImportance;
 use driftless_core::error::{CommandObjection, Error, Result};
 use driftless_core::model::{
     BrakeHold, ChangeBatch, ChangeOp, Checkpoint, ConsentScope, DamageAcceptance, DetectedDamage,
-    HeldBacklog, RowChange, commit_time,
+    HeldDamageBacklog, RowChange, commit_time,
 };
 use driftless_core::store::RowStore;
 use driftless_engine::admission::{WriteRefusal, admit};
@@ -35,7 +35,7 @@ use crate::pipeline::source_readers::ReadOnlyJournal;
 use crate::pipeline::status::PipelineStatus;
 use crate::pipeline::{ca_pins, pipeline_builder, probe};
 use crate::pitr::resolver::pause_at;
-use crate::recovery::observe::{ClusterView, CommandFacts};
+use crate::recovery::observe::{ClusterView, CommandEvidence};
 use crate::recovery::sites::ClusterSites;
 use crate::registry::damage_policy;
 use crate::state_dir::StateDir;
@@ -99,23 +99,23 @@ async fn survey(
     route: &OpenPipeline,
     hold: &BrakeHold,
     asks_source: bool,
-) -> Result<(HeldBacklog, Option<Error>)> {
+) -> Result<(HeldDamageBacklog, Option<Error>)> {
     let observer = pipeline_builder::observer(route, config);
     let (Some(threshold), Some(record)) = (observer.settings.brake, probe::inspect(route).await?)
     else {
-        return Ok((HeldBacklog::default(), None));
+        return Ok((HeldDamageBacklog::default(), None));
     };
     // A raw destination learns its tables from the source, which may be lost.
     let brake = match census(&observer, threshold).await {
         Ok(brake) => brake,
-        Err(error) => return Ok((HeldBacklog::default(), Some(error))),
+        Err(error) => return Ok((HeldDamageBacklog::default(), Some(error))),
     };
     let (mut backlog, mut unread) =
         match (ReadOnlyJournal::of(config, &route.pipeline), hold.gap_in) {
             (Ok(log), None) => {
                 survey_journal(route, log, record.frontier().tail(), brake.clone()).await?
             }
-            _ => (HeldBacklog::default(), None),
+            _ => (HeldDamageBacklog::default(), None),
         };
 
     // Another program's items would look like deleted ones.
@@ -153,7 +153,7 @@ async fn survey_journal(
     log: ReadOnlyJournal,
     from: Checkpoint,
     brake: DamageBrake,
-) -> Result<(HeldBacklog, Option<Error>)> {
+) -> Result<(HeldDamageBacklog, Option<Error>)> {
     let filters = route.codecs.clone().map(|[source, sink]| {
         filter::transforms(route.id.as_str(), &route.pipeline.rules, source, sink)
     });
@@ -161,22 +161,23 @@ async fn survey_journal(
 
     let start = from.clone();
     let open = move |disk, keys| JournalReader::at_checkpoint(disk, keys, &start);
-    let judge = move |(brake, backlog, refusal): &mut (DamageBrake, HeldBacklog, Option<Error>),
-                      batch: &ChangeBatch| {
-        let mut shown = ChangeBatch::unpooled();
-        shown.copy_from(batch);
-        if let Some(Err(error)) = filter.as_ref().map(|filter| filter.changes(&mut shown)) {
-            *refusal = Some(error);
-        }
-        if refusal.is_none() {
-            brake.survey(&shown, from.get(&shown.partition), backlog);
-        }
-    };
+    let judge =
+        move |(brake, backlog, refusal): &mut (DamageBrake, HeldDamageBacklog, Option<Error>),
+              batch: &ChangeBatch| {
+            let mut shown = ChangeBatch::unpooled();
+            shown.copy_from(batch);
+            if let Some(Err(error)) = filter.as_ref().map(|filter| filter.changes(&mut shown)) {
+                *refusal = Some(error);
+            }
+            if refusal.is_none() {
+                brake.survey(&shown, from.get(&shown.partition), backlog);
+            }
+        };
     let ((_, backlog, refusal), unread) = log
         .fold(
             open,
             |_| false,
-            (brake, HeldBacklog::default(), None),
+            (brake, HeldDamageBacklog::default(), None),
             judge,
         )
         .await?;
@@ -208,7 +209,7 @@ pub(crate) async fn name_backlog(
             Err(Error::transient("it takes long to read")
                 .with_remedy("At a terminal, this shows it and asks", "driftless resume"))
         })
-        .unwrap_or_else(|error| (HeldBacklog::default(), Some(error)));
+        .unwrap_or_else(|error| (HeldDamageBacklog::default(), Some(error)));
 
     let is_alive = hold
         .named()
@@ -269,7 +270,7 @@ async fn lost_resources(
             Some(&Some(before).into()),
             undo::concerns,
             |row| {
-                if let (Some(class), Some(ItemWeight::Counted)) =
+                if let (Some(class), Some(ItemImportance::Counted)) =
                     (policy.class(row), policy.weight(row, false))
                 {
                     let (of, keys) = counted.entry(class.to_owned()).or_default();
@@ -285,7 +286,7 @@ async fn lost_resources(
 
         each_item(&log, &*source, None, undo::concerns, |row| {
             if let Some((_, keys)) = policy.class(row).and_then(|class| counted.get_mut(class))
-                && policy.weight(row, false) != Some(ItemWeight::Void)
+                && policy.weight(row, false) != Some(ItemImportance::Void)
             {
                 keys.remove(row.key);
             }
@@ -430,18 +431,18 @@ impl HeldChanges {
 
 /// What `resume` shows of a held pipeline. Field names are stable: scripts read them.
 #[derive(Clone, Debug, Serialize)]
-pub struct HoldPreview {
+pub struct BrakeHoldPreview {
     /// The pipeline's name.
     pub name: String,
     /// Its hold, and the changes in this machine's journal.
     pub held: HeldChanges,
     /// All damage that was found to wait.
-    pub backlog: HeldBacklog,
+    pub backlog: HeldDamageBacklog,
     /// Why more may wait. That is not accepted.
     pub unread: Option<String>,
 }
 
-impl HoldPreview {
+impl BrakeHoldPreview {
     /// Returns the preview of damage that only a history has, and that holds nothing back.
     fn of_history(name: String, hold: BrakeHold) -> Self {
         let loss = hold.named().find_map(|damage| match damage {
@@ -457,7 +458,7 @@ impl HoldPreview {
         Self {
             name,
             held,
-            backlog: HeldBacklog::default(),
+            backlog: HeldDamageBacklog::default(),
             unread: None,
         }
     }
@@ -475,17 +476,17 @@ impl HoldPreview {
 /// A `resume` that has looked at the holds, and has changed nothing yet.
 pub struct PreparedResume {
     config: Config,
-    holds: Vec<(OpenPipeline, HoldPreview)>,
+    holds: Vec<(OpenPipeline, BrakeHoldPreview)>,
     primaries: Vec<DamagedPrimary>,
     /// Of the pipelines that have only a backup.
-    backups: Vec<HoldPreview>,
+    backups: Vec<BrakeHoldPreview>,
 }
 
 /// A primary that has come to harm while it had no replica.
 struct DamagedPrimary {
     view: ClusterView,
     actions: Vec<TransitionAction>,
-    preview: HoldPreview,
+    preview: BrakeHoldPreview,
 }
 
 impl DamagedPrimary {
@@ -511,7 +512,7 @@ impl DamagedPrimary {
             .decide(LifecycleCommand::Resume)
             .await
             .map_err(|error| error.during(format!("resume {name}")))?;
-        let preview = HoldPreview::of_history(name, hold);
+        let preview = BrakeHoldPreview::of_history(name, hold);
         Ok(Some(Self {
             view,
             actions,
@@ -537,9 +538,9 @@ impl PreparedResume {
             };
             let mut view = ClusterSites::open(config, pipeline)?.observe_sites().await;
             view.insist_on(pipeline.destination()).await;
-            let facts = CommandFacts {
+            let facts = CommandEvidence {
                 hold: Some(hold.clone()),
-                ..CommandFacts::default()
+                ..CommandEvidence::default()
             };
             let actions = view
                 .decide_with(LifecycleCommand::Resume, facts)
@@ -555,7 +556,7 @@ impl PreparedResume {
             let unread = unread.map(|error| error.to_string());
             holds.push((
                 route,
-                HoldPreview {
+                BrakeHoldPreview {
                     name: pipeline.name.clone(),
                     held,
                     backlog,
@@ -577,7 +578,7 @@ impl PreparedResume {
         let mut backups = Vec::new();
         for pipeline in config.sources() {
             let hold = Box::pin(backup::unaccepted(config, &pipeline)).await?;
-            backups.extend(hold.map(|hold| HoldPreview::of_history(pipeline.name, hold)));
+            backups.extend(hold.map(|hold| BrakeHoldPreview::of_history(pipeline.name, hold)));
         }
         Ok(Self {
             config: oriented,
@@ -588,7 +589,7 @@ impl PreparedResume {
     }
 
     /// Returns what each held pipeline would apply.
-    pub fn previews(&self) -> impl Iterator<Item = &HoldPreview> {
+    pub fn previews(&self) -> impl Iterator<Item = &BrakeHoldPreview> {
         let of_replicas = self.holds.iter().map(|(_, preview)| preview);
         of_replicas
             .chain(self.primaries.iter().map(|one| &one.preview))
@@ -600,7 +601,7 @@ impl PreparedResume {
     /// # Errors
     /// Config, if they leave no cluster, without [`crate::Permissions::replace_copy`].
     pub fn admit(&self) -> Result<()> {
-        for HoldPreview { name, held, .. } in self.previews() {
+        for BrakeHoldPreview { name, held, .. } in self.previews() {
             let has_replica = self.holds.iter().any(|(_, preview)| preview.name == *name);
             let refusal = |loss| {
                 let objection = if has_replica {
@@ -648,11 +649,11 @@ impl PreparedResume {
 
         for primary in &self.primaries {
             Box::pin(primary.accept()).await?;
-            let HoldPreview { name, held, .. } = primary.preview.clone();
+            let BrakeHoldPreview { name, held, .. } = primary.preview.clone();
             accepted.push((name, held));
         }
 
-        for HoldPreview { name, held, .. } in &self.backups {
+        for BrakeHoldPreview { name, held, .. } in &self.backups {
             backup::accept(
                 &StateDir::new(&self.config.state_dir, name),
                 held.hold.since,

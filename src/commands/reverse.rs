@@ -12,7 +12,7 @@ use driftless_core::yaml::tree::{YamlKey, YamlNode, YamlValue, parse};
 use driftless_core::yaml::variable_expansion::read_text;
 use driftless_core::yaml::write::{line, map};
 
-use crate::config::{self, Config, ObjectPipeline, PipelineConfig};
+use crate::config::{self, Config, ObjectPipelineConfig, PipelineConfig};
 use crate::recovery::direction;
 
 /// Settings that are valid only in `src`. They stay in `src` when the two sides are swapped.
@@ -145,7 +145,7 @@ fn pipeline(keys: &[(YamlKey, YamlNode)], pipeline: &PipelineConfig) -> String {
 /// Returns a reversed pipeline that copies objects, like [`pipeline`].
 fn object_pipeline(
     keys: &[(YamlKey, YamlNode)],
-    pipeline: &ObjectPipeline,
+    pipeline: &ObjectPipelineConfig,
     is_chosen: &dyn Fn(&str) -> bool,
 ) -> String {
     let mut out = line("name", &back_name(&pipeline.name));

@@ -20,19 +20,19 @@ use crate::commands::history::show::each_item;
 use crate::config::{Config, PipelineConfig};
 use crate::pipeline::lane_writer::LaneWriter;
 use crate::pipeline::open_pipeline::OpenPipeline;
-use crate::pipeline::replaced_items::UnrecordedItems;
+use crate::pipeline::replaced_items::ReplicaOnlyItemFinder;
 use crate::pipeline::source_readers::ReadOnlyJournal;
 use crate::pitr::journal::HistoryBound;
 use crate::registry::codec;
 
 /// A journal or a download, with the source in whose encoding it is.
 #[derive(Clone)]
-pub(crate) struct EncodedLog {
+pub(crate) struct JournalWithEncoding {
     pub log: ReadOnlyJournal,
     pub source: Arc<dyn EndpointSettings>,
 }
 
-impl EncodedLog {
+impl JournalWithEncoding {
     pub(crate) fn of_download(download: Arc<DownloadedJournal>) -> Result<Self> {
         Ok(Self {
             source: read::source(&download.last.origin, None)?,
@@ -48,7 +48,7 @@ pub(crate) struct RewindReviewer {
     /// The items of a shared destination that are neither in the earlier state nor among the later changes.
     foreign: BTreeMap<Vec<u8>, BackendItem>,
     /// The items of the site that going back would remove, and that no history has; `None` unless asked for.
-    pub unrecorded: Option<UnrecordedItems>,
+    pub unrecorded: Option<ReplicaOnlyItemFinder>,
     /// The first error that has hidden something later.
     unread: Option<Error>,
 }
@@ -57,7 +57,7 @@ impl RewindReviewer {
     /// Returns one that also finds [`Self::unrecorded`].
     pub(crate) fn finding_unrecorded() -> Self {
         Self {
-            unrecorded: Some(UnrecordedItems::default()),
+            unrecorded: Some(ReplicaOnlyItemFinder::default()),
             ..Self::default()
         }
     }
@@ -100,7 +100,7 @@ impl RewindReviewer {
 
     /// Begins with the state that a history has `at` some moment.
     pub(crate) async fn of_history(
-        EncodedLog { log, source }: EncodedLog,
+        JournalWithEncoding { log, source }: JournalWithEncoding,
         at: HistoryBound,
     ) -> Result<Self> {
         let codec = codec(&*source)?;
@@ -121,9 +121,9 @@ impl RewindReviewer {
     /// Adds what follows the time `at` in its own `history`, and then the `newest` history, which may be another one.
     pub(crate) async fn with_later(
         self,
-        history: EncodedLog,
+        history: JournalWithEncoding,
         at: UnixMicros,
-        newest: Option<Result<EncodedLog>>,
+        newest: Option<Result<JournalWithEncoding>>,
     ) -> Result<Self> {
         let folder = history.log.folder.clone();
         let mut reviewer = self.with_changes(history, at).await?;
@@ -144,7 +144,7 @@ impl RewindReviewer {
     /// Adds the changes of a history after the time `at`.
     async fn with_changes(
         self,
-        EncodedLog { log, source }: EncodedLog,
+        JournalWithEncoding { log, source }: JournalWithEncoding,
         at: UnixMicros,
     ) -> Result<Self> {
         let codec = codec(&*source)?;
@@ -166,9 +166,9 @@ impl RewindReviewer {
     }
 
     /// Adds the end of the `newest` history, if that could be opened.
-    async fn with_end(mut self, newest: Result<EncodedLog>) -> Result<Self> {
+    async fn with_end(mut self, newest: Result<JournalWithEncoding>) -> Result<Self> {
         quietly(move || {
-            let read = newest.and_then(|EncodedLog { log, source }| {
+            let read = newest.and_then(|JournalWithEncoding { log, source }| {
                 let mut rows = ChangeBatch::unpooled();
                 each_item(&log, &*source, None, RewindComparison::concerns, |row| {
                     rows.push_row(row)

@@ -3,8 +3,8 @@
 //! Some destinations limit the size of an item. The copy leaves out larger items, and operators should know that before
 //! they need the copy.
 
-use driftless_core::convert::{ConversionResult, RowConverter, UnstorableReason};
-use driftless_core::endpoint::ItemCapacity;
+use driftless_core::convert::{RowConversionResult, RowConverter, UnstorableReason};
+use driftless_core::endpoint::ItemSizeLimitProbe;
 use driftless_core::error::Result;
 use driftless_core::model::{CheckFinding, RowChange, shown};
 use driftless_core::page_reader::{self, PageReader};
@@ -38,7 +38,7 @@ pub(crate) struct InitialSnapshotCost {
 pub(crate) async fn cost(
     store: &dyn RowStore,
     converter: &dyn RowConverter,
-    sink: &ItemCapacity,
+    sink: &ItemSizeLimitProbe,
 ) -> Result<InitialSnapshotCost> {
     let mut cost = InitialSnapshotCost::default();
     let mut body = Vec::new();
@@ -46,13 +46,13 @@ pub(crate) async fn cost(
     let count = |row: RowChange<'_>| {
         body.clear();
         match converter.translate(row, now, &mut body)? {
-            ConversionResult::Body => {
+            RowConversionResult::Body => {
                 cost.items += 1;
                 if let Some(units) = sink.write_units {
                     *cost.units.get_or_insert(0) += units(row.key, &body)?;
                 }
             }
-            ConversionResult::LeaveOut(UnstorableReason::TooLarge) => {
+            RowConversionResult::LeaveOut(UnstorableReason::TooLarge) => {
                 cost.too_large += 1;
                 if cost.named.len() < NAMED {
                     cost.named.push(shown(&row.table.name, row.key));
@@ -132,7 +132,7 @@ fn checkpoint_units(route: &OpenPipeline, lanes: u16, rate: f64, are_written: bo
 
 /// The heartbeats of a cluster, which are nearly all of its changes.
 #[derive(Default)]
-struct HeartbeatLoad {
+struct HeartbeatWriteLoad {
     items: usize,
     /// Writes a second.
     rate: f64,
@@ -140,7 +140,7 @@ struct HeartbeatLoad {
     units: f64,
 }
 
-impl HeartbeatLoad {
+impl HeartbeatWriteLoad {
     /// Adds the items of one kind, each with its expiry in nanoseconds and its write units. All get the same time to live,
     /// so their expiries are spread over the time between two heartbeats.
     fn add(mut self, mut items: Vec<(i128, u64)>) -> Self {
@@ -164,7 +164,7 @@ impl HeartbeatLoad {
 }
 
 /// Reads the source's heartbeats, also those that the pipeline leaves out.
-async fn heartbeats(route: &OpenPipeline) -> Result<HeartbeatLoad> {
+async fn heartbeats(route: &OpenPipeline) -> Result<HeartbeatWriteLoad> {
     let write_units = route
         .sink
         .capacity
@@ -176,10 +176,10 @@ async fn heartbeats(route: &OpenPipeline) -> Result<HeartbeatLoad> {
         write_units,
         &route.source.topic,
     ) else {
-        return Ok(HeartbeatLoad::default());
+        return Ok(HeartbeatWriteLoad::default());
     };
     let Some(whole) = store.ranges(1).await?.pop() else {
-        return Ok(HeartbeatLoad::default());
+        return Ok(HeartbeatWriteLoad::default());
     };
 
     let part = |prefix: &str| whole.part(prefix.as_bytes(), format!("{prefix}\x7f").as_bytes());
@@ -197,9 +197,9 @@ async fn heartbeats(route: &OpenPipeline) -> Result<HeartbeatLoad> {
                     .converter
                     .translate(row, wall_clock(), &mut converted)?
                 {
-                    ConversionResult::AsIs => row.body,
-                    ConversionResult::Body => &converted,
-                    ConversionResult::Delete | ConversionResult::LeaveOut(_) => continue,
+                    RowConversionResult::AsIs => row.body,
+                    RowConversionResult::Body => &converted,
+                    RowConversionResult::Delete | RowConversionResult::LeaveOut(_) => continue,
                 };
                 if let Some(expires) = codec.item(row)?.expires {
                     items.push((expires, write_units(row.key, body)?));
@@ -211,7 +211,7 @@ async fn heartbeats(route: &OpenPipeline) -> Result<HeartbeatLoad> {
     stream::iter(parts)
         .map(read)
         .buffer_unordered(8)
-        .try_fold(HeartbeatLoad::default(), async |load, items| {
+        .try_fold(HeartbeatWriteLoad::default(), async |load, items| {
             Ok(load.add(items))
         })
         .await

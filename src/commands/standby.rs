@@ -11,7 +11,7 @@ use driftless_core::model::{CheckFinding, EventRetention};
 use driftless_objects::layout::ObjectLayout;
 use driftless_teleport::cluster_summary::{self, ClusterSettings};
 use driftless_teleport::standby::{
-    StandbyReview, rotations, version_mismatch, with_audit_settings,
+    StandbyReadinessReview, rotations, version_mismatch, with_audit_settings,
 };
 use serde_json::Value;
 
@@ -73,7 +73,7 @@ pub(crate) async fn review(
     }
     if !pipeline.is_reversed() {
         findings.extend(
-            StandbyReview {
+            StandbyReadinessReview {
                 standby,
                 contents: &contents,
                 settings: &settings,

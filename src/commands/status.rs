@@ -18,13 +18,13 @@ use crate::config::{Config, PipelineConfig};
 use crate::owner;
 use crate::pipeline::control_socket::{self, LocalProcessState};
 use crate::pipeline::open_pipeline::OpenPipeline;
-use crate::pipeline::probe::{ObservedRecord, head, in_time, is_copied_once, next_step};
+use crate::pipeline::probe::{ObservedPipelineRecord, head, in_time, is_copied_once, next_step};
 use crate::pipeline::protection_overview::ProtectionOverview;
 use crate::pipeline::status::{PipelineState, PipelineStatus, positions, was_consistent};
 use crate::pipeline::status_reasons::StatusReasons;
 use crate::pipeline::{ca_pins, hold, pipeline_builder, tamper_alarm};
-use crate::recovery::guard::WritePermit;
-use crate::recovery::observe::CommandFacts;
+use crate::recovery::guard::DestinationWritePermit;
+use crate::recovery::observe::CommandEvidence;
 use crate::verdict::{self, PipelineSafeguards, ProtectionVerdict};
 
 pub(crate) async fn of_pipeline(
@@ -73,7 +73,7 @@ pub(crate) async fn of_pipeline(
         };
     let asked = jiff::Timestamp::now();
     let (seen, mut head, standstill, hold) = tokio::join!(
-        ObservedRecord::read(&route),
+        ObservedPipelineRecord::read(&route),
         head(&route),
         Box::pin(standstill(&route)),
         hold::pending(&route)
@@ -264,13 +264,13 @@ fn show_hold(view: &mut PipelineStatus, hold: BrakeHold) {
 
 /// Returns the status of a pipeline that the life cycle does not let write.
 async fn standstill(route: &OpenPipeline) -> Option<PipelineStatus> {
-    let WritePermit::Replica(sites, to) = &route.permit else {
+    let DestinationWritePermit::Replica(sites, to) = &route.permit else {
         return None;
     };
     let view = sites.observe().await;
     view.try_to_remember();
     let refusal = view
-        .verdict(LifecycleCommand::Follow(*to), CommandFacts::default())
+        .verdict(LifecycleCommand::Follow(*to), CommandEvidence::default())
         .await
         .ok()?
         .err()?;
@@ -361,7 +361,7 @@ fn from_records(
 #[cfg(test)]
 mod tests {
     use driftless_core::model::Position;
-    use driftless_core::model::{LaneRecord, OwnerId, PartitionId, PipelineScope};
+    use driftless_core::model::{LaneRecord, OwnerId, PartitionId, StoredPipelineSettings};
     use driftless_engine::session_plan;
 
     use super::*;
@@ -381,7 +381,7 @@ mod tests {
             }],
             ..PipelineRecord::new(
                 OwnerId("us".into()),
-                PipelineScope {
+                StoredPipelineSettings {
                     layout: String::new(),
                     extent: "all".into(),
                     lanes: 1,

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use driftless_core::convert::columns::{ColumnType, ItemColumns, TableColumns};
-use driftless_core::convert::envelope::EnvelopeWriter;
+use driftless_core::convert::envelope::DebeziumEnvelopeWriter;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{ChangeBatch, ChangeOp, DatasetKind, RowChange, UnixMicros};
-use driftless_core::source::{CaptureProfile, ChangeObserver, Source};
+use driftless_core::source::{ChangeObserver, PollingCaptureProfile, Source};
 use driftless_core::store::RowStore;
 use driftless_teleport::filter::item_classes::{self, ItemClass};
 use driftless_teleport::resource_name;
@@ -18,7 +18,7 @@ use crate::commands::history::items::{HistoryRowReader, ItemSelector};
 use crate::config::{self, AnyPipeline};
 
 /// An open stream of changes, and how to show them.
-pub(crate) struct ChangeFeed {
+pub(crate) struct TailCommandFeed {
     /// The source's name in messages.
     pub place: String,
     source: Arc<dyn Source>,
@@ -32,13 +32,13 @@ pub(crate) struct ChangeFeed {
 }
 
 /// One change, for a person.
-pub(crate) struct ShownChange {
+pub(crate) struct DisplayedChange {
     pub name: String,
     /// `None` if it is not a put, or if it may be a secret.
     pub value: Option<Vec<u8>>,
 }
 
-impl ChangeFeed {
+impl TailCommandFeed {
     /// Begins to watch `src`. `what` selects items, as it does for `history`.
     ///
     /// # Errors
@@ -74,11 +74,11 @@ impl ChangeFeed {
     }
 
     /// Says how a source that is polled gets its changes.
-    pub(crate) fn polling(&self) -> Option<CaptureProfile> {
+    pub(crate) fn polling(&self) -> Option<PollingCaptureProfile> {
         self.source.feed()
     }
 
-    /// Waits for the next changes. There may be none among them that [`ChangeFeed::selects`].
+    /// Waits for the next changes. There may be none among them that [`TailCommandFeed::selects`].
     pub(crate) async fn next(&mut self) -> Result<ChangeBatch> {
         self.spectator.next().await
     }
@@ -93,7 +93,7 @@ impl ChangeFeed {
         }
     }
 
-    pub(crate) fn show(&self, row: RowChange<'_>) -> Result<ShownChange> {
+    pub(crate) fn show(&self, row: RowChange<'_>) -> Result<DisplayedChange> {
         let is_hidden = self.is_hidden(row)?;
         let has_value = row.op == ChangeOp::Put && !is_hidden;
         let prefix = match self.items {
@@ -101,7 +101,7 @@ impl ChangeFeed {
             HistoryRowReader::Raw(_) => &self.prefix,
         };
         let name = self.items.name(row, !is_hidden)?;
-        Ok(ShownChange {
+        Ok(DisplayedChange {
             name: format!("{}{name}", String::from_utf8_lossy(prefix)),
             value: has_value.then(|| self.readable_value(row)).transpose()?,
         })
@@ -145,7 +145,7 @@ impl ChangeFeed {
         }
 
         let mut json = Vec::new();
-        EnvelopeWriter::new(&table, self.pipeline.src.backend().0, "tail")
+        DebeziumEnvelopeWriter::new(&table, self.pipeline.src.backend().0, "tail")
             .write(row, &values, now, &mut json)
             .map_err(|_| Error::bug("cannot write a change as JSON"))?;
         Ok(json)

@@ -4,21 +4,23 @@ use std::collections::BTreeSet;
 use std::path::{Component, PathBuf};
 use std::sync::Arc;
 
-use driftless_backup::{BackupKeyring, MemberKind};
+use driftless_backup::{BackupContentKind, BackupKeyring};
 use driftless_core::error::{Error, Result};
 use driftless_core::model::DatasetKind;
 use driftless_core::yaml::ConfigSection;
-use driftless_lifecycle::SiteName;
+use driftless_lifecycle::ConfiguredSite;
 use driftless_objects::layout::ObjectLayout;
-use driftless_objects::settings::ObjectSideSettings;
+use driftless_objects::settings::ObjectEndpointSettings;
 
-use crate::config::{AnyPipeline, Config, DestinationSlot, JournalSwitch, PipelineConfig};
+use crate::config::{
+    AnyPipeline, Config, DestinationSettingsField, JournalEnablement, PipelineConfig,
+};
 
 /// Where a pipeline ships its journal.
 #[derive(Clone, Debug)]
 pub struct BackupConfig {
     /// The bucket or folder.
-    pub location: ObjectSideSettings,
+    pub location: ObjectEndpointSettings,
     /// The recipients, and for a reader their identities.
     pub keys: BackupKeyring,
     /// Files of this machine that belong to the cluster.
@@ -34,15 +36,15 @@ pub struct BackupConfig {
 pub(crate) enum BackupMemberConfig {
     /// The pipeline as it is written.
     Events(Arc<AnyPipeline>),
-    Objects(Arc<ObjectSides>),
+    Objects(Arc<ObjectPipelineEndpoints>),
 }
 
 /// Where the objects of a pipeline are.
 #[derive(Clone, Debug)]
-pub(crate) struct ObjectSides {
+pub(crate) struct ObjectPipelineEndpoints {
     pub name: String,
-    pub src: ObjectSideSettings,
-    pub dst: Option<ObjectSideSettings>,
+    pub src: ObjectEndpointSettings,
+    pub dst: Option<ObjectEndpointSettings>,
 }
 
 impl BackupMemberConfig {
@@ -53,20 +55,20 @@ impl BackupMemberConfig {
         }
     }
 
-    pub(crate) fn kind(&self) -> MemberKind {
+    pub(crate) fn kind(&self) -> BackupContentKind {
         match self {
-            Self::Events(_) => MemberKind::Events,
-            Self::Objects(sides) => MemberKind::Objects(sides.src.layout),
+            Self::Events(_) => BackupContentKind::Events,
+            Self::Objects(sides) => BackupContentKind::Objects(sides.src.layout),
         }
     }
 }
 
-impl ObjectSides {
+impl ObjectPipelineEndpoints {
     /// Returns the store that the cluster uses while `primary` is its primary.
-    pub(crate) fn at(&self, primary: SiteName) -> &ObjectSideSettings {
+    pub(crate) fn at(&self, primary: ConfiguredSite) -> &ObjectEndpointSettings {
         self.dst
             .as_ref()
-            .filter(|_| primary == SiteName::Dst)
+            .filter(|_| primary == ConfiguredSite::Dst)
             .unwrap_or(&self.src)
     }
 }
@@ -82,7 +84,7 @@ pub(super) fn is_declined(pipeline: &ConfigSection<'_>) -> bool {
 /// Config, if one without a destination finds no such backup.
 pub(super) fn enroll_members(
     config: &mut Config,
-    objects: Vec<ObjectSides>,
+    objects: Vec<ObjectPipelineEndpoints>,
     declined: &[String],
 ) -> Result<()> {
     let states: Vec<_> = config
@@ -158,13 +160,13 @@ pub(super) fn enroll_members(
     Ok(())
 }
 
-impl<D: DestinationSlot> PipelineConfig<D> {
+impl<D: DestinationSettingsField> PipelineConfig<D> {
     /// Makes the first pipeline of an audit log a member, unless it has a backup of its own.
     fn enroll(&mut self, declined: &[String]) {
         let is_first = self.shares.first().is_none_or(|first| *first == self.name);
         if self.is_audit() && is_first && self.backup.is_none() && !declined.contains(&self.name) {
             // The backup needs only the journal's changes.
-            if self.journal.enabled == JournalSwitch::Auto && !self.is_journaled() {
+            if self.journal.enabled == JournalEnablement::Auto && !self.is_journaled() {
                 self.journal.snapshot_every = None;
             }
             self.is_member = true;
@@ -180,7 +182,7 @@ impl BackupConfig {
     pub fn new(uri: &str, keys: BackupKeyring) -> Result<Self> {
         let wrong = |why| Error::config(format!("cannot open the backup: its URI {why}"));
         Ok(Self {
-            location: ObjectSideSettings::parse(uri, ObjectLayout::Backup).map_err(wrong)?,
+            location: ObjectEndpointSettings::parse(uri, ObjectLayout::Backup).map_err(wrong)?,
             keys,
             files: Vec::new(),
             members: Vec::new(),
@@ -215,7 +217,7 @@ pub(super) fn read(pipeline: &ConfigSection<'_>) -> Result<Option<BackupConfig>>
     }
     Ok(Some(BackupConfig {
         recipient_files: recipient_files(&section),
-        location: ObjectSideSettings::read_location(section, ObjectLayout::Backup)?,
+        location: ObjectEndpointSettings::read_location(section, ObjectLayout::Backup)?,
         keys,
         files,
         members: Vec::new(),

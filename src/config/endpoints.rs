@@ -4,7 +4,7 @@ use driftless_backup::BackupRepository;
 use driftless_core::endpoint::{PipelineOptions, SinkEndpoint, SourceEndpoint};
 use driftless_core::error::Result;
 
-use crate::config::{BackupConfig, Config, DestinationSlot, PipelineConfig};
+use crate::config::{BackupConfig, Config, DestinationSettingsField, PipelineConfig};
 
 impl Config {
     /// Opens the source of a pipeline, without its filters. Connects to nothing.
@@ -13,7 +13,7 @@ impl Config {
     /// Config if the settings of `src` are wrong.
     pub fn open_source(
         &self,
-        pipeline: &PipelineConfig<impl DestinationSlot>,
+        pipeline: &PipelineConfig<impl DestinationSettingsField>,
     ) -> Result<SourceEndpoint> {
         pipeline
             .src
@@ -43,7 +43,7 @@ impl Config {
     /// The same for a pipeline that may have no destination, as a restore in place would.
     pub(crate) fn open_source_in_place(
         &self,
-        pipeline: &PipelineConfig<impl DestinationSlot>,
+        pipeline: &PipelineConfig<impl DestinationSettingsField>,
     ) -> Result<SinkEndpoint> {
         pipeline
             .src
@@ -60,7 +60,7 @@ impl BackupConfig {
 
 fn pipeline_options<'a>(
     config: &Config,
-    pipeline: &'a PipelineConfig<impl DestinationSlot>,
+    pipeline: &'a PipelineConfig<impl DestinationSettingsField>,
     name: &'a str,
 ) -> PipelineOptions<'a> {
     PipelineOptions {

@@ -7,15 +7,15 @@ use driftless_core::error::{Error, Result};
 use driftless_core::timing::TimingSettings;
 use driftless_core::yaml::tree::{self, YamlValue};
 use driftless_core::yaml::{ConfigFileContext, ConfigSection, ExpansionEnvironment, write};
-use driftless_teleport::init::{UriSide, side_of};
+use driftless_teleport::init::{UriEndpoint, side_of};
 
 use super::{Config, ConfigCollector, generated, parse, read_tree, side};
 use crate::registry::BackendRegistry;
 
 /// An environment in which every file and nearly every variable has this value. Nothing is read from the machine.
-struct OneValue<'a>(&'a str);
+struct ConstantEnvironment<'a>(&'a str);
 
-impl ExpansionEnvironment for OneValue<'_> {
+impl ExpansionEnvironment for ConstantEnvironment<'_> {
     fn variable(&self, name: &str) -> Option<String> {
         (!name.starts_with("DRIFTLESS_")).then(|| self.0.to_owned())
     }
@@ -40,7 +40,7 @@ pub fn configuration(input: &[u8]) -> Result<()> {
     let read = tree::parse("fuzz", &line).expect("a written line must be readable");
     assert_eq!(read.value.json()["key"], value);
 
-    describe(&parse("fuzz", file, &OneValue(value))?);
+    describe(&parse("fuzz", file, &ConstantEnvironment(value))?);
     Ok(())
 }
 
@@ -55,11 +55,11 @@ pub fn uris(input: &[u8]) -> Result<()> {
     let text = utf8(input)?;
     let (src, to) = text.split_once('\n').unwrap_or((text, text));
     let context = ConfigFileContext {
-        environment: &OneValue("value"),
+        environment: &ConstantEnvironment("value"),
         ..generated("fuzz", TimingSettings::default())
     };
 
-    let src = UriSide::parse(src)?;
+    let src = UriEndpoint::parse(src)?;
     let dataset = src.dataset()?.unwrap_or_default();
     if let Ok(keys) = side_of(to, dataset) {
         let section = ConfigSection::new(&context, "", &keys)?;
@@ -71,8 +71,8 @@ pub fn uris(input: &[u8]) -> Result<()> {
         ));
     }
 
-    let dst = UriSide::parse(to)?;
-    let name = UriSide::pipeline_name(&src, &dst);
+    let dst = UriEndpoint::parse(to)?;
+    let name = UriEndpoint::pipeline_name(&src, &dst);
     let keys = super::uris::pipeline_keys(name, &src, &dst, dataset)?;
     describe(&read_tree(ConfigCollector::default(), &context, &keys)?);
     Ok(())

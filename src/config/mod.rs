@@ -45,17 +45,17 @@ use crate::registry::BackendRegistry;
 use crate::state_dir::StateDir;
 
 pub use backup::BackupConfig;
-pub(crate) use backup::{BackupMemberConfig, ObjectSides};
+pub(crate) use backup::{BackupMemberConfig, ObjectPipelineEndpoints};
 pub use driftless_backup::BackupKeyring;
-pub use driftless_engine::brake::BrakeThreshold;
+pub use driftless_engine::brake::DeletionThreshold;
 pub use driftless_teleport::filter::item_classes::ItemClass;
 pub use driftless_teleport::filter::rules::FilterRules;
 pub use notify::NotifyConfig;
-pub use objects::ObjectPipeline;
+pub use objects::ObjectPipelineConfig;
 pub use pipeline::{
-    AnyPipeline, JournalConfig, JournalSwitch, LaneCount, PipelineConfig, SnapshotConfig,
+    AnyPipeline, JournalConfig, JournalEnablement, LaneCount, PipelineConfig, SnapshotConfig,
 };
-pub use side::DestinationSlot;
+pub use side::DestinationSettingsField;
 pub use standby::StandbyConfig;
 
 /// The pipelines of one process, and what they have in common.
@@ -66,7 +66,7 @@ pub struct Config {
     /// The pipelines that have a backup, and no destination.
     pub backup_pipelines: Vec<AnyPipeline>,
     /// The pipelines that copy objects. No name occurs twice in the three lists.
-    pub object_pipelines: Vec<ObjectPipeline>,
+    pub object_pipelines: Vec<ObjectPipelineConfig>,
     /// The directory for journals and local state.
     pub state_dir: PathBuf,
     /// Bytes of memory for changes in flight. All entries of `pipelines` share this budget.
@@ -244,7 +244,7 @@ impl Config {
     }
 
     /// Returns the cluster whose direction the objects of `pipeline` follow: a bucket holds no record.
-    pub(crate) fn cluster_of_objects(&self, pipeline: &ObjectPipeline) -> Option<&str> {
+    pub(crate) fn cluster_of_objects(&self, pipeline: &ObjectPipelineConfig) -> Option<&str> {
         let replicas = || self.all_pipelines().filter(|one| !one.dst.is_topic());
         let announcer = replicas().find(|one| Some(&one.name) == pipeline.announced_by.as_ref());
 
@@ -322,7 +322,7 @@ impl Config {
 #[derive(Clone, Copy)]
 pub(crate) enum PipelineRef<'c> {
     Rows(&'c PipelineConfig),
-    Objects(&'c ObjectPipeline),
+    Objects(&'c ObjectPipelineConfig),
     /// A pipeline without a destination.
     Backup(&'c AnyPipeline),
 }
@@ -413,11 +413,11 @@ pub fn load_without_source(path: &Path) -> Result<Config> {
 
 /// The environment of this process, which remembers the files that it was asked for.
 #[derive(Default)]
-struct RecordingProcess {
+struct FileTrackingEnvironment {
     files: RefCell<BTreeSet<PathBuf>>,
 }
 
-impl ExpansionEnvironment for RecordingProcess {
+impl ExpansionEnvironment for FileTrackingEnvironment {
     fn variable(&self, name: &str) -> Option<String> {
         ProcessEnvironment.variable(name)
     }
@@ -435,7 +435,7 @@ fn load_into(collector: ConfigCollector, path: &Path) -> Result<Config> {
             path.display()
         ))
     })?;
-    let environment = RecordingProcess::default();
+    let environment = FileTrackingEnvironment::default();
     let mut config = parse_into(collector, &path.display().to_string(), &text, &environment)?;
     let files = environment.files.into_inner().into_iter();
     config.referenced_files = files
@@ -686,9 +686,9 @@ struct ConfigCollector {
     may_lack_source: bool,
     pipelines: Vec<PipelineConfig>,
     backup_pipelines: Vec<AnyPipeline>,
-    object_pipelines: Vec<ObjectPipeline>,
+    object_pipelines: Vec<ObjectPipelineConfig>,
     /// The objects that go into the backup of their cluster, if that has one.
-    member_objects: Vec<ObjectSides>,
+    member_objects: Vec<ObjectPipelineEndpoints>,
     /// The pipelines of rows with `backup: false`.
     declined: Vec<String>,
     state_dir: Option<PathBuf>,
@@ -711,9 +711,9 @@ impl ConfigCollector {
                 .push(objects::read_without_destination(section)?),
             true => {
                 let pipeline = objects::read(section)?;
-                let ObjectPipeline { name, src, dst, .. } = pipeline.clone();
+                let ObjectPipelineConfig { name, src, dst, .. } = pipeline.clone();
                 self.member_objects
-                    .extend((!is_declined).then_some(ObjectSides {
+                    .extend((!is_declined).then_some(ObjectPipelineEndpoints {
                         name,
                         src,
                         dst: Some(dst),

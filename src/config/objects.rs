@@ -5,20 +5,20 @@ use std::time::Duration;
 use driftless_core::error::{Error, Result};
 use driftless_core::yaml::ConfigSection;
 use driftless_objects::layout::ObjectLayout;
-use driftless_objects::settings::{ObjectSideSettings, TYPE};
+use driftless_objects::settings::{ObjectEndpointSettings, TYPE};
 
-use crate::config::backup::ObjectSides;
+use crate::config::backup::ObjectPipelineEndpoints;
 use crate::config::pipeline::{PipelineConfig, read_name, read_parallel};
 
 /// The configuration of a pipeline that copies objects.
 #[derive(Clone, Debug)]
-pub struct ObjectPipeline {
+pub struct ObjectPipelineConfig {
     /// The pipeline's name.
     pub name: String,
     /// The source.
-    pub src: ObjectSideSettings,
+    pub src: ObjectEndpointSettings,
     /// The destination.
-    pub dst: ObjectSideSettings,
+    pub dst: ObjectEndpointSettings,
     /// Whether a failback has swapped the file's `src` and `dst`.
     pub is_reversed: bool,
     /// The name of a pipeline that copies audit events. Its events tell this pipeline about new recordings.
@@ -49,9 +49,9 @@ fn holds_objects(section: &ConfigSection<'_>, side: &'static str) -> Result<bool
         == Some(TYPE))
 }
 
-fn side(section: &ConfigSection<'_>, side: &'static str) -> Result<ObjectSideSettings> {
+fn side(section: &ConfigSection<'_>, side: &'static str) -> Result<ObjectEndpointSettings> {
     match section.section(side)? {
-        Some(keys) if holds_objects(section, side)? => ObjectSideSettings::read(keys),
+        Some(keys) if holds_objects(section, side)? => ObjectEndpointSettings::read(keys),
         _ => Err(section.wrong(
             side,
             "must have `type: objects` and a `uri`, like the other side",
@@ -60,7 +60,7 @@ fn side(section: &ConfigSection<'_>, side: &'static str) -> Result<ObjectSideSet
 }
 
 /// Reads the keys of a pipeline. The caller sets its `memory`.
-pub(super) fn read(section: &ConfigSection<'_>) -> Result<ObjectPipeline> {
+pub(super) fn read(section: &ConfigSection<'_>) -> Result<ObjectPipelineConfig> {
     let src = side(section, "src")?;
     let dst = side(section, "dst")?;
     if src.layout != dst.layout {
@@ -78,7 +78,7 @@ pub(super) fn read(section: &ConfigSection<'_>) -> Result<ObjectPipeline> {
         return Err(section.wrong("list_every", "must be at least 1s"));
     }
     let parallel = read_parallel(section, 16)?;
-    Ok(ObjectPipeline {
+    Ok(ObjectPipelineConfig {
         name: read_name(section, || TYPE.to_owned())?,
         announced_by,
         list_every,
@@ -96,8 +96,10 @@ pub(super) fn read(section: &ConfigSection<'_>) -> Result<ObjectPipeline> {
 }
 
 /// Reads a pipeline whose objects go only into their cluster's backup.
-pub(super) fn read_without_destination(section: &ConfigSection<'_>) -> Result<ObjectSides> {
-    Ok(ObjectSides {
+pub(super) fn read_without_destination(
+    section: &ConfigSection<'_>,
+) -> Result<ObjectPipelineEndpoints> {
+    Ok(ObjectPipelineEndpoints {
         name: read_name(section, || TYPE.to_owned())?,
         src: side(section, "src")?,
         dst: None,
@@ -107,7 +109,7 @@ pub(super) fn read_without_destination(section: &ConfigSection<'_>) -> Result<Ob
 /// Fails unless each `announced_by` names a pipeline with `layout: audit`.
 pub(super) fn check_announced_by(
     file: &str,
-    objects: &[ObjectPipeline],
+    objects: &[ObjectPipelineConfig],
     others: &[PipelineConfig],
 ) -> Result<()> {
     let announces = |name: &String| others.iter().any(|one| one.name == *name && one.is_audit());

@@ -3,19 +3,19 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use driftless_core::endpoint::{EndpointSettings, PipelineSide, SourceManagement};
+use driftless_core::endpoint::{EndpointSettings, PipelineSide, SourceSetupPermissions};
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{DataLayout, EventRetention, TopicPartition};
 use driftless_core::yaml::{ConfigSection, SecretString};
-use driftless_engine::brake::BrakeThreshold;
-use driftless_lifecycle::{ReplicationDirection, SiteName};
+use driftless_engine::brake::DeletionThreshold;
+use driftless_lifecycle::{ConfiguredSite, ReplicationDirection};
 use driftless_teleport::filter::item_classes::ItemClass;
 use driftless_teleport::filter::rules::FilterRules;
 use driftless_teleport::resource_name;
 
 use crate::config::backup::{self, BackupConfig};
 use crate::config::filter_rules;
-use crate::config::side::{self, DestinationSlot};
+use crate::config::side::{self, DestinationSettingsField};
 use crate::config::unreadable_source::UNKNOWN;
 use crate::registry::BackendRegistry;
 
@@ -54,7 +54,7 @@ pub struct PipelineConfig<D = Arc<dyn EndpointSettings>> {
     /// The local log between source and sink.
     pub journal: JournalConfig,
     /// When the brake holds changes; `None` turns it off. By default it is on for a cluster's state.
-    pub brake: Option<BrakeThreshold>,
+    pub brake: Option<DeletionThreshold>,
     /// What the brake counts besides its usual kinds: names of Teleport's kinds, or prefixes of keys.
     pub brake_kinds: Vec<String>,
     /// How often `run` compares all of the replica with its source. `None` also stops watching its authorities.
@@ -62,7 +62,7 @@ pub struct PipelineConfig<D = Arc<dyn EndpointSettings>> {
     /// Bytes of WAL that a PostgreSQL source may keep for the pipeline.
     pub max_retained: u64,
     /// What driftless may create at the source.
-    pub manage: SourceManagement,
+    pub manage: SourceSetupPermissions,
     /// Number of lanes.
     pub lanes: LaneCount,
     /// The lag above which the pipeline is not ready.
@@ -78,7 +78,7 @@ pub type AnyPipeline = PipelineConfig<Option<Arc<dyn EndpointSettings>>>;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JournalConfig {
     /// Whether the journal is used.
-    pub enabled: JournalSwitch,
+    pub enabled: JournalEnablement,
     /// Largest size on disk, in bytes.
     pub max_bytes: u64,
     /// How long to keep records that every sink already has.
@@ -93,7 +93,7 @@ pub struct JournalConfig {
 
 /// Whether a journal is used.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum JournalSwitch {
+pub enum JournalEnablement {
     /// Use a journal if the pipeline needs one, for example because the source soon forgets its history.
     Auto,
     /// Always use a journal.
@@ -314,7 +314,7 @@ impl PipelineConfig {
     }
 }
 
-impl<D: DestinationSlot> PipelineConfig<D> {
+impl<D: DestinationSettingsField> PipelineConfig<D> {
     /// Returns the same pipeline with another destination.
     pub(crate) fn with_dst<E>(self, dst: E) -> PipelineConfig<E> {
         PipelineConfig {
@@ -355,7 +355,7 @@ impl<D: DestinationSlot> PipelineConfig<D> {
             is_standby.then_some(Duration::from_secs(3600))
         };
         let journal = JournalConfig {
-            enabled: JournalSwitch::Auto,
+            enabled: JournalEnablement::Auto,
             max_bytes: 50 << 30,
             retain: Duration::from_hours(if src.layout() == DataLayout::Cluster {
                 7 * 24
@@ -368,7 +368,7 @@ impl<D: DestinationSlot> PipelineConfig<D> {
         };
         Self {
             name: name.to_owned(),
-            brake: is_standby.then(BrakeThreshold::default),
+            brake: is_standby.then(DeletionThreshold::default),
             brake_kinds: Vec::new(),
             verify_every,
             lag_budget: Duration::from_secs(if dst.settings().is_some() { 5 } else { 60 }),
@@ -386,7 +386,7 @@ impl<D: DestinationSlot> PipelineConfig<D> {
             snapshot: SnapshotConfig::Copy,
             journal,
             max_retained: 20 << 30,
-            manage: SourceManagement {
+            manage: SourceSetupPermissions {
                 slot: true,
                 publication: true,
                 stream: false,
@@ -458,11 +458,11 @@ impl<D: DestinationSlot> PipelineConfig<D> {
 
     /// Whether the pipeline runs from the `dst` of the file to its `src`.
     pub(crate) fn is_reversed(&self) -> bool {
-        self.direction.source == SiteName::Dst
+        self.direction.source == ConfiguredSite::Dst
     }
 
     /// Returns the side of the file to which the pipeline writes.
-    pub(crate) fn destination(&self) -> SiteName {
+    pub(crate) fn destination(&self) -> ConfiguredSite {
         self.direction.source.other()
     }
 
@@ -494,9 +494,9 @@ impl<D: DestinationSlot> PipelineConfig<D> {
     /// Whether the pipeline reads its source through a journal.
     pub fn is_journaled(&self) -> bool {
         match self.journal.enabled {
-            JournalSwitch::On => true,
-            JournalSwitch::Off => false,
-            JournalSwitch::Auto => {
+            JournalEnablement::On => true,
+            JournalEnablement::Off => false,
+            JournalEnablement::Auto => {
                 // After a crash, each lane continues from its own position. Only a journal repeats changes with the
                 // positions that they had before.
                 let lanes = matches!(self.lanes, LaneCount::Fixed(2..));
@@ -560,10 +560,10 @@ fn journal(section: &ConfigSection<'_>, mut journal: JournalConfig) -> Result<Jo
     let Some(keys) = section.section("journal")? else {
         return Ok(journal);
     };
-    let on = JournalSwitch::On;
-    let off = JournalSwitch::Off;
+    let on = JournalEnablement::On;
+    let off = JournalEnablement::Off;
     let words = [
-        ("auto", JournalSwitch::Auto),
+        ("auto", JournalEnablement::Auto),
         ("true", on),
         ("false", off),
         ("on", on),
@@ -571,7 +571,7 @@ fn journal(section: &ConfigSection<'_>, mut journal: JournalConfig) -> Result<Jo
     ];
     journal.enabled = keys
         .choice("enabled", &words)?
-        .unwrap_or(JournalSwitch::Auto);
+        .unwrap_or(JournalEnablement::Auto);
     journal.max_bytes = keys
         .size("max_bytes", 64 << 20)?
         .unwrap_or(journal.max_bytes);
@@ -602,13 +602,13 @@ fn interval(
 
 fn brake(
     section: &ConfigSection<'_>,
-    usual: Option<BrakeThreshold>,
-) -> Result<(Option<BrakeThreshold>, Vec<String>)> {
+    usual: Option<DeletionThreshold>,
+) -> Result<(Option<DeletionThreshold>, Vec<String>)> {
     let Some(keys) = section.section("brake")? else {
         return Ok((usual, Vec::new()));
     };
-    let BrakeThreshold { percent, min_items } = BrakeThreshold::default();
-    let threshold = BrakeThreshold {
+    let DeletionThreshold { percent, min_items } = DeletionThreshold::default();
+    let threshold = DeletionThreshold {
         percent: keys
             .number("percent", 0, 100)?
             .map_or(percent, |percent| percent as u8),
@@ -628,7 +628,10 @@ fn brake(
         .map(|()| (is_enabled.then_some(threshold), kinds))
 }
 
-fn manage(section: &ConfigSection<'_>, mut manage: SourceManagement) -> Result<SourceManagement> {
+fn manage(
+    section: &ConfigSection<'_>,
+    mut manage: SourceSetupPermissions,
+) -> Result<SourceSetupPermissions> {
     let Some(keys) = section.section("manage")? else {
         return Ok(manage);
     };
@@ -642,7 +645,7 @@ fn manage(section: &ConfigSection<'_>, mut manage: SourceManagement) -> Result<S
 /// Returns the reason why a pipeline cannot have more than one lane, or `None` if it can.
 fn one_lane(src: &dyn EndpointSettings, journal: &JournalConfig) -> Option<&'static str> {
     match journal.enabled {
-        JournalSwitch::Off => {
+        JournalEnablement::Off => {
             Some("must be 1, because `journal` says `enabled: false`; more lanes need the journal")
         }
         _ => src.traits().one_lane,

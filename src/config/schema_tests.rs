@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use driftless_core::yaml::section::ExpectedValue;
+use driftless_core::yaml::section::ExpectedConfigType;
 use serde_json::{Value, json};
 
 use super::*;
@@ -38,7 +38,7 @@ fn samples() -> Vec<Value> {
 }
 
 /// The keys of each section. Those of `src` and `dst` are under the name of their `type`.
-struct Requests(BTreeMap<String, BTreeMap<&'static str, Vec<ExpectedValue>>>);
+struct Requests(BTreeMap<String, BTreeMap<&'static str, Vec<ExpectedConfigType>>>);
 
 impl Requests {
     fn record() -> Self {
@@ -58,7 +58,8 @@ impl Requests {
                     .to_owned();
                 let known = all.0.entry(section).or_default().entry(key).or_default();
                 known.extend(
-                    Some(expected).filter(|one| *one != ExpectedValue::Any && !known.contains(one)),
+                    Some(expected)
+                        .filter(|one| *one != ExpectedConfigType::Any && !known.contains(one)),
                 );
             }
         }
@@ -67,7 +68,7 @@ impl Requests {
 
     fn section(&self, name: &str) -> Value {
         let described = documented();
-        let property = |(key, expected): (&&str, &Vec<ExpectedValue>)| {
+        let property = |(key, expected): (&&str, &Vec<ExpectedConfigType>)| {
             let all: Vec<_> = expected
                 .iter()
                 .flat_map(|one| self.alternatives(key, one))
@@ -86,18 +87,18 @@ impl Requests {
         json!({"type": ["object", "null"], "additionalProperties": false, "properties": properties})
     }
 
-    fn alternatives(&self, key: &str, expected: &ExpectedValue) -> Vec<Value> {
+    fn alternatives(&self, key: &str, expected: &ExpectedConfigType) -> Vec<Value> {
         // A key without a value counts as missing, and a variable may stand for any value.
         let scalar = |kind, text| json!({"type": [kind, "string", "null"], "pattern": format!(r"\$\{{|^({text})$")});
         match expected {
-            ExpectedValue::Any => vec![],
-            ExpectedValue::Literal(value) => vec![json!({"const": value})],
-            ExpectedValue::Text => vec![json!({"type": ["string", "null"]})],
-            ExpectedValue::Boolean => vec![scalar("boolean", "true|false|yes|no|on|off")],
-            ExpectedValue::Integer => vec![scalar("integer", "-?[0-9]+")],
-            ExpectedValue::Number => vec![scalar("number", "[0-9.]+")],
-            ExpectedValue::Size => vec![scalar("integer", "[0-9].*")],
-            ExpectedValue::Choice(words) => {
+            ExpectedConfigType::Any => vec![],
+            ExpectedConfigType::Literal(value) => vec![json!({"const": value})],
+            ExpectedConfigType::Text => vec![json!({"type": ["string", "null"]})],
+            ExpectedConfigType::Boolean => vec![scalar("boolean", "true|false|yes|no|on|off")],
+            ExpectedConfigType::Integer => vec![scalar("integer", "-?[0-9]+")],
+            ExpectedConfigType::Number => vec![scalar("number", "[0-9.]+")],
+            ExpectedConfigType::Size => vec![scalar("integer", "[0-9].*")],
+            ExpectedConfigType::Choice(words) => {
                 let cases = |c: char| match c.is_alphabetic() {
                     true => format!("[{}{}]", c.to_lowercase(), c.to_uppercase()),
                     false => c.to_string(),
@@ -110,14 +111,14 @@ impl Requests {
                     ),
                 ]
             }
-            ExpectedValue::Texts => {
+            ExpectedConfigType::Texts => {
                 vec![json!({"type": ["array", "string", "null"], "items": {"type": "string"}})]
             }
-            ExpectedValue::Section if ["src", "dst"].contains(&key) => {
+            ExpectedConfigType::Section if ["src", "dst"].contains(&key) => {
                 vec![json!({"$ref": "#/definitions/backend"})]
             }
-            ExpectedValue::Section => vec![self.section(key)],
-            ExpectedValue::Sections => vec![
+            ExpectedConfigType::Section => vec![self.section(key)],
+            ExpectedConfigType::Sections => vec![
                 json!({"type": "array", "items": self.section(key)}),
                 self.section(key),
             ],

@@ -12,18 +12,18 @@ use crate::config::unreadable_source::{UNKNOWN, UnreadableSource};
 use crate::registry::{BackendRegistry, HAS_ALL_BACKENDS};
 
 /// The type of a pipeline's `dst`: settings, or settings that may be absent.
-pub trait DestinationSlot {
+pub trait DestinationSettingsField {
     /// Returns the settings of the destination, if there is one.
     fn settings(&self) -> Option<&dyn EndpointSettings>;
 }
 
-impl DestinationSlot for Arc<dyn EndpointSettings> {
+impl DestinationSettingsField for Arc<dyn EndpointSettings> {
     fn settings(&self) -> Option<&dyn EndpointSettings> {
         Some(&**self)
     }
 }
 
-impl DestinationSlot for Option<Arc<dyn EndpointSettings>> {
+impl DestinationSettingsField for Option<Arc<dyn EndpointSettings>> {
     fn settings(&self) -> Option<&dyn EndpointSettings> {
         self.as_deref()
     }

@@ -18,7 +18,7 @@ pub(crate) static UNKNOWN: BackendRegistration = BackendRegistration {
     backend: BackendName("an unknown backend"),
     aliases: &[],
     read: |_, _, _| unknown_type(),
-    codec: |_| Ok(Arc::new(UnknownEncoding)),
+    codec: |_| Ok(Arc::new(RejectingRowCodec)),
     raw: None,
     events: Some(unknown_type),
 };
@@ -112,9 +112,9 @@ impl EndpointSettings for UnreadableSource {
 }
 
 /// Refuses every row. Such a source delivers none.
-struct UnknownEncoding;
+struct RejectingRowCodec;
 
-impl ItemBodyEditor for UnknownEncoding {
+impl ItemBodyEditor for RejectingRowCodec {
     fn expires(&self, _: RowChange<'_>) -> Result<Option<bool>> {
         unknown_type()
     }
@@ -134,7 +134,7 @@ impl ItemBodyEditor for UnknownEncoding {
     }
 }
 
-impl ItemCodec for UnknownEncoding {
+impl ItemCodec for RejectingRowCodec {
     fn item(&self, _: RowChange<'_>) -> Result<BackendItem> {
         unknown_type()
     }

@@ -9,7 +9,7 @@ use driftless_core::model::DatasetKind;
 use driftless_core::yaml::tree::{YamlKey, YamlNode, YamlValue};
 use driftless_core::yaml::{ConfigSection, ExpansionEnvironment as _, ProcessEnvironment};
 use driftless_teleport::cluster_summary;
-use driftless_teleport::init::UriSide;
+use driftless_teleport::init::UriEndpoint;
 
 use super::{
     AnyPipeline, Config, ConfigCollector, PipelineConfig, empty, generated, read_tree, side,
@@ -25,9 +25,9 @@ const ORIGIN: &str = "a configuration for these URIs";
 /// # Errors
 /// Config, for a wrong URI. Those of the source, if it has to be asked for its layout.
 pub(crate) async fn between(src: &str, dst: &str) -> Result<Config> {
-    let src = UriSide::parse(src).map_err(|error| error.during("read SRC"))?;
-    let dst = UriSide::parse(dst).map_err(|error| error.during("read DST"))?;
-    let name = UriSide::pipeline_name(&src, &dst);
+    let src = UriEndpoint::parse(src).map_err(|error| error.during("read SRC"))?;
+    let dst = UriEndpoint::parse(dst).map_err(|error| error.during("read DST"))?;
+    let name = UriEndpoint::pipeline_name(&src, &dst);
     let state_dir = state_dir()?;
 
     // A source that is lost or wiped would no longer be recognised.
@@ -52,8 +52,8 @@ pub(crate) async fn between(src: &str, dst: &str) -> Result<Config> {
 /// Returns the keys that a file would have for the pipeline `name`.
 pub(super) fn pipeline_keys(
     name: String,
-    src: &UriSide,
-    dst: &UriSide,
+    src: &UriEndpoint,
+    dst: &UriEndpoint,
     dataset: DatasetKind,
 ) -> Result<YamlNode> {
     Ok(map([
@@ -68,7 +68,7 @@ pub(super) fn pipeline_keys(
 /// # Errors
 /// As [`between`].
 pub(crate) async fn reader_of(src: &str) -> Result<AnyPipeline> {
-    let src = UriSide::parse(src).map_err(|error| error.during("read SRC"))?;
+    let src = UriEndpoint::parse(src).map_err(|error| error.during("read SRC"))?;
     let dataset = match src.dataset()? {
         Some(dataset) => dataset,
         None => Box::pin(recognise(&src)).await?,
@@ -77,7 +77,7 @@ pub(crate) async fn reader_of(src: &str) -> Result<AnyPipeline> {
 }
 
 /// Asks a source whether it is a Teleport cluster's state. Changes nothing.
-async fn recognise(src: &UriSide) -> Result<DatasetKind> {
+async fn recognise(src: &UriEndpoint) -> Result<DatasetKind> {
     let pipeline = reader(src, DatasetKind::Cluster)?;
     let backend = pipeline.src.registration();
     if backend.raw.is_none() {
@@ -106,7 +106,7 @@ async fn recognise(src: &UriSide) -> Result<DatasetKind> {
     })
 }
 
-fn reader(src: &UriSide, dataset: DatasetKind) -> Result<AnyPipeline> {
+fn reader(src: &UriEndpoint, dataset: DatasetKind) -> Result<AnyPipeline> {
     let context = generated(ORIGIN, empty()?.timing);
     let tree = map([("src", src.keys(PipelineSide::Source, dataset)?)]);
     let section = ConfigSection::new(&context, "", &tree)?;

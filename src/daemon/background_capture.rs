@@ -26,7 +26,7 @@ use crate::state_dir::StateDir;
 const SILENT_ROUNDS: u32 = 8;
 
 /// Starts the capture of one pipeline in its place.
-pub(super) struct StandIn {
+pub(super) struct BackgroundCaptureStarter {
     relay: Arc<JournalRelay>,
     id: PipelineId,
     replica: Arc<dyn Sink>,
@@ -41,7 +41,7 @@ pub(super) struct StandIn {
     timing: TimingSettings,
 }
 
-impl StandIn {
+impl BackgroundCaptureStarter {
     /// Returns `None` unless `pipeline` has a backup, or a cluster's history. Connects to nothing.
     pub(super) fn open(
         config: &Config,

@@ -12,10 +12,10 @@ use driftless_core::backoff;
 use driftless_core::error::{Error, ErrorKind, Result};
 use driftless_core::model::TopicPartition;
 use driftless_engine::gauges;
-use driftless_engine::status::{LoginStatus, PipelinePhase};
+use driftless_engine::status::{LoginProbeStatus, PipelinePhase};
 use driftless_engine::status_reason::StatusReason;
 use driftless_lifecycle::{
-    LifecycleCommand, Refusal, ReplicationDirection, SiteName, SiteReading, TimelineId,
+    ConfiguredSite, LifecycleCommand, Refusal, ReplicationDirection, SiteRecordReading, TimelineId,
     TopologyCertainty, TransitionAction,
 };
 use futures_util::future::{join_all, try_join_all};
@@ -24,14 +24,14 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use crate::config::{Config, PipelineConfig};
-use crate::daemon::pipelines::{OpenedPipelines, PipelineRoster, RosterEntry};
+use crate::daemon::pipelines::{OpenedPipelines, PipelineRoster, PipelineRosterEntry};
 use crate::daemon::verdict_monitor::ProtectionMonitor;
 use crate::daemon::{command_lock, lone_primary};
 use crate::pipeline::live_status::LiveStatus;
 use crate::pipeline::pipeline_builder::StopSignals;
 use crate::recovery::direction::{self, ClusterDirections};
 use crate::recovery::execute::PromotionReceipts;
-use crate::recovery::observe::{ClusterView, CommandFacts};
+use crate::recovery::observe::{ClusterView, CommandEvidence};
 use crate::recovery::sites::ClusterSites;
 
 /// How often to look for a command of this machine, and for a pipeline that has failed.
@@ -68,7 +68,7 @@ struct ControllerPlan {
 
 /// Whom a plan asks.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum PlanInquiry {
+enum PlanInquiryScope {
     Brief,
     Sites,
     SitesAndBackup,
@@ -135,9 +135,9 @@ impl DaemonController {
             .iter()
             .all(|sites| !sites.state_dir.sides().is_empty());
         let inquiry = if is_restart && !self.written.permissions.replace_copy {
-            PlanInquiry::Brief
+            PlanInquiryScope::Brief
         } else {
-            PlanInquiry::SitesAndBackup
+            PlanInquiryScope::SitesAndBackup
         };
 
         if !is_restart {
@@ -145,7 +145,7 @@ impl DaemonController {
             for source in self
                 .clusters
                 .iter()
-                .flat_map(|sites| &sites.backends[SiteName::Src])
+                .flat_map(|sites| &sites.backends[ConfiguredSite::Src])
             {
                 source.endpoint.inspector.open_ahead(2);
             }
@@ -288,7 +288,7 @@ impl DaemonController {
                     ..pipeline.clone()
                 },
             )?;
-            let sides = SiteName::BOTH.map(|site| own.pair.addresses[site].clone());
+            let sides = ConfiguredSite::BOTH.map(|site| own.pair.addresses[site].clone());
             resting.push((
                 TopicPartition::pipeline(&pipeline.name).to_owned(),
                 sides,
@@ -324,11 +324,11 @@ impl DaemonController {
         for (name, mut sides, lag_budget, assignment) in resting {
             let status = fresh_status(&name);
             show(&assignment.duty, &status);
-            if assignment.direction.source == SiteName::Dst {
+            if assignment.direction.source == ConfiguredSite::Dst {
                 sides.reverse();
             }
             statuses.push(status.clone());
-            roster.entries.push(RosterEntry {
+            roster.entries.push(PipelineRosterEntry {
                 status,
                 lag_budget,
                 sides,
@@ -380,7 +380,7 @@ impl DaemonController {
         };
         tokio::select! {
             () = moved => Ok(plan.clone()),
-            () = command => self.plan(PlanInquiry::Brief, Some(plan)).await,
+            () = command => self.plan(PlanInquiryScope::Brief, Some(plan)).await,
             next = self.watch_topology(plan, running) => next,
         }
     }
@@ -397,9 +397,9 @@ impl DaemonController {
             .iter()
             .any(|one| one.duty != ControllerDuty::Replicate);
         let mut inquiry = if plan.is_confirmed {
-            PlanInquiry::Sites
+            PlanInquiryScope::Sites
         } else {
-            PlanInquiry::SitesAndBackup
+            PlanInquiryScope::SitesAndBackup
         };
         let mut is_confirmed = plan.is_confirmed;
         let mut retry_at = None;
@@ -428,7 +428,7 @@ impl DaemonController {
                 return Ok(next);
             }
             is_confirmed |= next.is_confirmed;
-            inquiry = PlanInquiry::Sites;
+            inquiry = PlanInquiryScope::Sites;
             sleep(if is_idle { periods.tick } else { periods.guard }).await;
         }
     }
@@ -442,7 +442,7 @@ impl DaemonController {
                     .await
                     .unwrap_or_default()
                 {
-                    return self.plan(PlanInquiry::Brief, Some(plan)).await.ok();
+                    return self.plan(PlanInquiryScope::Brief, Some(plan)).await.ok();
                 }
             }
         }
@@ -459,7 +459,7 @@ impl DaemonController {
             }
         }
 
-        for inquiry in [PlanInquiry::Brief, PlanInquiry::Sites] {
+        for inquiry in [PlanInquiryScope::Brief, PlanInquiryScope::Sites] {
             let next = self.plan(inquiry, Some(plan)).await.ok()?;
             if next.assignments != plan.assignments {
                 return Some(next);
@@ -490,7 +490,7 @@ impl DaemonController {
 
     async fn plan(
         &self,
-        inquiry: PlanInquiry,
+        inquiry: PlanInquiryScope,
         current: Option<&ControllerPlan>,
     ) -> Result<ControllerPlan> {
         let assign = |(index, sites)| {
@@ -509,7 +509,7 @@ impl DaemonController {
     async fn assign(
         &self,
         sites: &ClusterSites,
-        inquiry: PlanInquiry,
+        inquiry: PlanInquiryScope,
         current: Option<&ClusterAssignment>,
     ) -> Result<(ClusterAssignment, bool)> {
         if self.is_yielding(sites) {
@@ -524,15 +524,15 @@ impl DaemonController {
         }
 
         let mut view = match inquiry {
-            PlanInquiry::Brief => sites.observe_briefly().await,
-            PlanInquiry::Sites => sites.observe_sites().await,
-            PlanInquiry::SitesAndBackup => sites.observe().await,
+            PlanInquiryScope::Brief => sites.observe_briefly().await,
+            PlanInquiryScope::Sites => sites.observe_sites().await,
+            PlanInquiryScope::SitesAndBackup => sites.observe().await,
         };
         let assignment = self.decide(&mut view).await?;
         let topology = &view.topology;
-        let is_confirmed = SiteName::BOTH
+        let is_confirmed = ConfiguredSite::BOTH
             .iter()
-            .all(|site| *topology.reading(*site) != SiteReading::Unreachable);
+            .all(|site| *topology.reading(*site) != SiteRecordReading::Unreachable);
 
         // A replica that does not answer is an outage, which its pipeline sits out.
         let outlasting = current.filter(|one| {
@@ -548,7 +548,7 @@ impl DaemonController {
     async fn decide(&self, view: &mut ClusterView) -> Result<ClusterAssignment> {
         let name = view.sites.name().to_owned();
         let actions = match view
-            .verdict(LifecycleCommand::Run, CommandFacts::default())
+            .verdict(LifecycleCommand::Run, CommandEvidence::default())
             .await?
         {
             Ok(actions) => actions,
@@ -569,9 +569,9 @@ impl DaemonController {
         view.remember()?;
 
         let (source, obstacle) = match actions.last() {
-            Some(TransitionAction::ReplicateTo(SiteName::Dst)) => (SiteName::Src, None),
-            Some(TransitionAction::ReplicateTo(SiteName::Src)) => (
-                SiteName::Dst,
+            Some(TransitionAction::ReplicateTo(ConfiguredSite::Dst)) => (ConfiguredSite::Src, None),
+            Some(TransitionAction::ReplicateTo(ConfiguredSite::Src)) => (
+                ConfiguredSite::Dst,
                 direction::refuse_one_way_cluster(&self.written, &name).err(),
             ),
             Some(TransitionAction::Protect(primary)) => {
@@ -602,7 +602,7 @@ impl DaemonController {
     fn has_moved(&self) -> bool {
         self.statuses.values().any(|status| {
             status.engine().read(|status| {
-                [&status.source_login, &status.sink_login].contains(&&LoginStatus::Moved)
+                [&status.source_login, &status.sink_login].contains(&&LoginProbeStatus::Moved)
             })
         })
     }
@@ -630,7 +630,7 @@ impl DaemonController {
 }
 
 /// Says that `site` does not follow the primary. Adds what a person must mend there first, such as a newer format.
-fn why_no_replica(view: &ClusterView, site: SiteName) -> Error {
+fn why_no_replica(view: &ClusterView, site: ConfiguredSite) -> Error {
     let no_replica = view.error(&Refusal::NoReplica(site));
     match view.require_answer(site) {
         Err(error) if error.kind() == ErrorKind::Config => {

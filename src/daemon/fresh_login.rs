@@ -6,22 +6,22 @@
 use std::convert::Infallible;
 use std::sync::Arc;
 
-use driftless_core::endpoint::{BackendInspector, FreshLogin, PipelineSide};
+use driftless_core::endpoint::{BackendInspector, NewConnectionProbe, PipelineSide};
 use driftless_core::model::UnixMicros;
 use driftless_core::timing::{TimingSettings, wall_clock};
-use driftless_engine::status::LoginStatus;
+use driftless_engine::status::LoginProbeStatus;
 use tokio::time::{sleep, timeout};
 
 use crate::pipeline::live_status::LiveStatus;
 use crate::state_dir::StateDir;
 
 /// One side of a running pipeline.
-pub(super) struct WatchedSide {
+pub(super) struct LoginProbedEndpoint {
     pub side: PipelineSide,
     pub inspector: Arc<dyn BackendInspector>,
 }
 
-impl WatchedSide {
+impl LoginProbedEndpoint {
     /// Shows the result of each login in `status`. After a move, the controller opens the pipeline anew.
     pub(super) async fn watch(
         &self,
@@ -39,7 +39,7 @@ impl WatchedSide {
                 Err(_) => {
                     self.show(
                         status,
-                        LoginStatus::Failed(format!("a new login at `{side}` gets no answer")),
+                        LoginProbeStatus::Failed(format!("a new login at `{side}` gets no answer")),
                     );
                     match timeout(timing.limits.login * 2, login).await {
                         Ok(answer) => answer,
@@ -49,25 +49,25 @@ impl WatchedSide {
             };
 
             let pause = match answer {
-                Ok(FreshLogin {
+                Ok(NewConnectionProbe {
                     has_moved: true, ..
                 }) => {
-                    self.show(status, LoginStatus::Moved);
+                    self.show(status, LoginProbeStatus::Moved);
                     local.limit_complete(confirmed);
                     return std::future::pending().await;
                 }
-                Ok(FreshLogin { problem, .. }) => {
+                Ok(NewConnectionProbe { problem, .. }) => {
                     confirmed = begun;
                     self.show(
                         status,
-                        problem.map_or(LoginStatus::Sound, LoginStatus::Troubled),
+                        problem.map_or(LoginProbeStatus::Sound, LoginProbeStatus::Troubled),
                     );
                     timing.periods.fresh_login
                 }
                 Err(error) => {
                     self.show(
                         status,
-                        LoginStatus::Failed(format!("a new login at `{side}` fails: {error}")),
+                        LoginProbeStatus::Failed(format!("a new login at `{side}` fails: {error}")),
                     );
                     timing.periods.retry
                 }
@@ -81,11 +81,11 @@ impl WatchedSide {
         if let Ok(Ok(login)) = timeout(timing.limits.answer, self.inspector.log_in()).await
             && login.has_moved
         {
-            self.show(status, LoginStatus::Moved);
+            self.show(status, LoginProbeStatus::Moved);
         }
     }
 
-    fn show(&self, status: &LiveStatus, login: LoginStatus) {
+    fn show(&self, status: &LiveStatus, login: LoginProbeStatus) {
         let before = status.engine().note_login(self.side, login.clone());
         let status = status.get();
 

@@ -6,13 +6,13 @@
 
 use std::sync::Arc;
 
-use driftless_core::control_record::ControlLease;
+use driftless_core::control_record::CaptureOwnerLease;
 use driftless_core::error::Result;
 use driftless_core::model::{DataLayout, OwnerId};
 use driftless_core::timing::TimingSettings;
 use driftless_engine::status::PipelinePhase;
 use driftless_engine::status_reason::StatusReason;
-use driftless_lifecycle::{ReplicationDirection, SiteName};
+use driftless_lifecycle::{ConfiguredSite, ReplicationDirection};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
@@ -37,7 +37,7 @@ pub(crate) fn readers(
         .filter(|one| one.cluster_name() == cluster);
     // The capture of a topic, or a pipeline that shares the journal, reads `src` already.
     let unread = members.filter(|one| {
-        direction.source == SiteName::Dst || (!one.src.is_topic() && one.shares.len() < 2)
+        direction.source == ConfiguredSite::Dst || (!one.src.is_topic() && one.shares.len() < 2)
     });
 
     unread
@@ -74,7 +74,7 @@ pub(super) async fn protect(
     let mut last_error = None;
     while !config.backup_pipelines.is_empty() && !stop.is_cancelled() {
         let attempt = async {
-            let lease = LeaseHolder {
+            let lease = CaptureLeaseHolder {
                 sites,
                 site: direction.source,
                 owner: owner::identify(&sites.state_dir)?,
@@ -124,18 +124,18 @@ pub(super) async fn protect(
     }
 }
 
-struct LeaseHolder<'a> {
+struct CaptureLeaseHolder<'a> {
     sites: &'a ClusterSites,
-    site: SiteName,
+    site: ConfiguredSite,
     owner: OwnerId,
     timing: TimingSettings,
 }
 
-impl LeaseHolder<'_> {
+impl CaptureLeaseHolder<'_> {
     /// Waits until this process has the lease. Another's has expired once it has not changed for
     /// `PeerTimeouts::takeover`, by this machine's clock.
     async fn acquire(&self) -> Result<()> {
-        let mut seen: Option<ControlLease> = None;
+        let mut seen: Option<CaptureOwnerLease> = None;
         let mut since = Instant::now();
         loop {
             let expired = seen

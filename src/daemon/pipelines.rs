@@ -28,13 +28,13 @@ use tokio_util::sync::CancellationToken;
 use crate::backup::capture;
 use crate::backup::continuous::ContinuousBackup;
 use crate::config::{BackupConfig, Config, PipelineRef};
-use crate::daemon::background_capture::StandIn;
+use crate::daemon::background_capture::BackgroundCaptureStarter;
 use crate::daemon::consumer_group::ConsumerGroupMember;
-use crate::daemon::fresh_login::WatchedSide;
+use crate::daemon::fresh_login::LoginProbedEndpoint;
 use crate::daemon::{clock_repair, drift_monitor, loop_detection};
 use crate::objects::announcements::AnnouncedSessions;
 use crate::objects::run::RecordingAnnouncer;
-use crate::objects::{self, ObjectRoute};
+use crate::objects::{self, OpenObjectPipeline};
 use crate::owner;
 use crate::pipeline::control_socket::{self, ControlRequest, ControlSocketServer, REPAIR_STOPPED};
 use crate::pipeline::live_status::LiveStatus;
@@ -53,7 +53,7 @@ const LOG_EVERY: u32 = 12;
 /// Opened pipelines, ready to run.
 pub(crate) struct OpenedPipelines {
     config: Arc<Config>,
-    jobs: Vec<OpenJob>,
+    jobs: Vec<OpenedPipelineJob>,
     /// The readers of journaled sources, by the folders of their journals.
     readers: BTreeMap<PathBuf, Arc<JournalRelay>>,
 }
@@ -63,11 +63,11 @@ pub(crate) struct OpenedPipelines {
 pub(crate) struct PipelineRoster {
     /// Those that replicate, as they point now.
     pub config: Arc<Config>,
-    pub entries: Vec<RosterEntry>,
+    pub entries: Vec<PipelineRosterEntry>,
 }
 
 #[derive(Clone)]
-pub(crate) struct RosterEntry {
+pub(crate) struct PipelineRosterEntry {
     pub status: LiveStatus,
     pub lag_budget: Duration,
     /// The names of its source and its destination.
@@ -75,13 +75,13 @@ pub(crate) struct RosterEntry {
 }
 
 /// An opened pipeline.
-struct OpenJob {
+struct OpenedPipelineJob {
     status: LiveStatus,
     lag_budget: Duration,
     sides: PipelineKind,
-    logins: Vec<WatchedSide>,
+    logins: Vec<LoginProbedEndpoint>,
     backup: Option<Box<ContinuousBackup>>,
-    stand_in: Option<Box<StandIn>>,
+    stand_in: Option<Box<BackgroundCaptureStarter>>,
     /// The status of the cluster's state, if this pipeline follows it in this process.
     leader: Option<LiveStatus>,
     /// Cancelled once it has ended. Its phase is also `Stopped` for a moment when it loses a topic's partition.
@@ -91,12 +91,12 @@ struct OpenJob {
 enum PipelineKind {
     Rows(Box<OpenPipeline>),
     /// With the audit pipeline that announces new recordings.
-    Objects(Box<ObjectRoute>, Option<RecordingAnnouncer>),
+    Objects(Box<OpenObjectPipeline>, Option<RecordingAnnouncer>),
     /// The reader of a pipeline without a destination, and the names of its source and its backup.
     Backup(Arc<JournalRelay>, [String; 2]),
 }
 
-impl OpenJob {
+impl OpenedPipelineJob {
     /// Runs the pipeline. If it fails, its history goes on for as long as one of its `peers` keeps the process alive.
     /// An auth server on the replica never ends a backup (P16).
     async fn run(self, config: &Config, stops: StopSignals, peers: Vec<LiveStatus>) -> Result<()> {
@@ -216,7 +216,7 @@ impl OpenedPipelines {
             let mut stand_in = None;
             let mut logins = Vec::new();
             let mut watch = |side, inspector: &Arc<_>| {
-                logins.push(WatchedSide {
+                logins.push(LoginProbedEndpoint {
                     side,
                     inspector: Arc::clone(inspector),
                 })
@@ -235,7 +235,7 @@ impl OpenedPipelines {
                         ContinuousBackup::open(config, &pipeline.to_any(), relay, &status)?;
                     watch(PipelineSide::Source, &route.source.inspector);
                     watch(PipelineSide::Sink, &route.sink.inspector);
-                    stand_in = StandIn::open(config, pipeline, relay)?;
+                    stand_in = BackgroundCaptureStarter::open(config, pipeline, relay)?;
                     (
                         PipelineKind::Rows(route.into()),
                         pipeline.lag_budget,
@@ -266,14 +266,14 @@ impl OpenedPipelines {
                 }
                 PipelineRef::Objects(pipeline) => (
                     PipelineKind::Objects(
-                        ObjectRoute::open_with(config, pipeline, status.clone())?.into(),
+                        OpenObjectPipeline::open_with(config, pipeline, status.clone())?.into(),
                         None,
                     ),
                     pipeline.lag_budget,
                     None,
                 ),
             };
-            all.jobs.push(OpenJob {
+            all.jobs.push(OpenedPipelineJob {
                 status,
                 lag_budget,
                 sides,
@@ -378,12 +378,12 @@ impl OpenedPipelines {
 
     /// Returns what the pages show of the pipelines.
     pub(crate) fn roster(&self) -> PipelineRoster {
-        let sides = |job: &OpenJob| match &job.sides {
+        let sides = |job: &OpenedPipelineJob| match &job.sides {
             PipelineKind::Rows(route) => [route.source.place.clone(), route.sink.place.clone()],
             PipelineKind::Objects(route, _) => route.sides(),
             PipelineKind::Backup(_, sides) => sides.clone(),
         };
-        let entry = |job: &OpenJob| RosterEntry {
+        let entry = |job: &OpenedPipelineJob| PipelineRosterEntry {
             status: job.status.clone(),
             lag_budget: job.lag_budget,
             sides: sides(job),

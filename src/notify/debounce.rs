@@ -11,7 +11,7 @@ use crate::verdict::{ConcernKind, ProtectionConcern, ProtectionLevel, Protection
 /// Turns a verdict for each tick into the few that are announced.
 pub(crate) struct VerdictDebouncer {
     period: Duration,
-    concerns: BTreeMap<(String, ConcernKind, ProtectionLevel), ConcernSighting>,
+    concerns: BTreeMap<(String, ConcernKind, ProtectionLevel), ConcernObservation>,
     /// What the receiver believes, as far as this process knows.
     announced: Option<ProtectionLevel>,
     /// Since when it has all been another process's to report.
@@ -19,7 +19,7 @@ pub(crate) struct VerdictDebouncer {
     last_tick: Duration,
 }
 
-struct ConcernSighting {
+struct ConcernObservation {
     latest: ProtectionConcern,
     last_seen: Duration,
     total: Duration,
@@ -95,12 +95,15 @@ impl VerdictDebouncer {
 
         for concern in verdict.reasons.iter().filter(|_| !verdict.is_delegated) {
             let key = (concern.pipeline.clone(), concern.kind, concern.level);
-            let sighting = self.concerns.entry(key).or_insert_with(|| ConcernSighting {
-                latest: concern.clone(),
-                last_seen: now,
-                total: Duration::ZERO,
-                is_announced: false,
-            });
+            let sighting = self
+                .concerns
+                .entry(key)
+                .or_insert_with(|| ConcernObservation {
+                    latest: concern.clone(),
+                    last_seen: now,
+                    total: Duration::ZERO,
+                    is_announced: false,
+                });
             sighting.latest.clone_from(concern);
             sighting.last_seen = now;
             sighting.total += watched;

@@ -5,16 +5,16 @@ use std::time::Duration;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{CheckFinding, FindingSeverity};
 use driftless_objects::layout::ObjectLayout;
-use driftless_objects::object_verdict::SyncTask;
-use driftless_objects::settings::{ObjectLocation, ObjectSideSettings};
+use driftless_objects::object_verdict::ObjectSyncMode;
+use driftless_objects::settings::{ObjectEndpointSettings, ObjectLocation};
 use driftless_objects::store::find;
-use driftless_objects::sync_pass::SyncTally;
+use driftless_objects::sync_pass::ObjectSyncCounts;
 use driftless_objects::transfer::requests;
 
-use crate::objects::{ObjectRoute, warnings};
+use crate::objects::{OpenObjectPipeline, warnings};
 
 #[cfg(feature = "buckets")]
-use crate::config::ObjectPipeline;
+use crate::config::ObjectPipelineConfig;
 
 /// LIMIT: how long `check` counts objects. In that time S3 lists about 100 000.
 const COUNTING: Duration = Duration::from_secs(30);
@@ -22,7 +22,7 @@ const COUNTING: Duration = Duration::from_secs(30);
 const PAGE: u64 = 1_000;
 
 /// Fails if the source does not exist, or if symbolic links make the two sides overlap.
-pub(crate) async fn refuse_sides(route: &ObjectRoute) -> Result<()> {
+pub(crate) async fn refuse_sides(route: &OpenObjectPipeline) -> Result<()> {
     let [source, sink] = [&route.pipeline.src, &route.pipeline.dst].map(resolved);
     if source.overlaps(&sink) {
         return Err(Error::config(format!(
@@ -46,7 +46,7 @@ pub(crate) async fn refuse_sides(route: &ObjectRoute) -> Result<()> {
 
 /// Returns the settings of a side, with the symbolic links in its folder's path resolved. Leaves the part of the path
 /// that does not exist yet unchanged.
-fn resolved(side: &ObjectSideSettings) -> ObjectSideSettings {
+fn resolved(side: &ObjectEndpointSettings) -> ObjectEndpointSettings {
     let ObjectLocation::Folder(path) = &side.location else {
         return side.clone();
     };
@@ -58,14 +58,14 @@ fn resolved(side: &ObjectSideSettings) -> ObjectSideSettings {
                 .join(path.strip_prefix(there).ok()?),
         )
     });
-    ObjectSideSettings {
+    ObjectEndpointSettings {
         location: ObjectLocation::Folder(real.unwrap_or_else(|| path.clone())),
         ..side.clone()
     }
 }
 
 /// Returns all findings of a pipeline, each with its side. Changes nothing.
-pub(crate) async fn check(route: &ObjectRoute) -> Vec<(&'static str, CheckFinding)> {
+pub(crate) async fn check(route: &OpenObjectPipeline) -> Vec<(&'static str, CheckFinding)> {
     let mut all = Vec::from_iter(
         route
             .local
@@ -109,7 +109,7 @@ pub(crate) async fn check(route: &ObjectRoute) -> Vec<(&'static str, CheckFindin
     }
     #[cfg(feature = "buckets")]
     if route.copier.layout != ObjectLayout::Raw {
-        let ObjectPipeline { src, dst, .. } = &route.pipeline;
+        let ObjectPipelineConfig { src, dst, .. } = &route.pipeline;
         all.extend(
             driftless_objects::bucket::iam::replication(src, dst).map(|finding| ("", finding)),
         );
@@ -118,11 +118,11 @@ pub(crate) async fn check(route: &ObjectRoute) -> Vec<(&'static str, CheckFindin
 }
 
 /// Counts the objects that a copy would transfer. Reads one byte of the source, to test the permission.
-async fn cost(route: &ObjectRoute) -> Result<Vec<CheckFinding>> {
+async fn cost(route: &OpenObjectPipeline) -> Result<Vec<CheckFinding>> {
     let copier = &route.copier;
-    let mut tally = SyncTally::default();
+    let mut tally = ObjectSyncCounts::default();
     let counting = route.pass(
-        SyncTask {
+        ObjectSyncMode {
             writes: false,
             contents: false,
         },

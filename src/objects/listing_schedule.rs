@@ -16,14 +16,14 @@ const ALL_OF_ATHENA: Duration = Duration::from_secs(3_600);
 
 /// The times between two listings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct ListingSchedule {
+pub(crate) struct ObjectListingSchedule {
     /// Of all objects.
     pub(crate) full: Duration,
     /// Of any kind. Between two full listings, those of Athena cover yesterday and today.
     pub(crate) any: Duration,
 }
 
-impl ListingSchedule {
+impl ObjectListingSchedule {
     /// Returns the schedule for a source with this many `objects`.
     pub(crate) fn new(
         layout: ObjectLayout,
@@ -56,8 +56,8 @@ mod tests {
     #[test]
     fn a_larger_source_is_listed_less_often() {
         let seconds = |layout, objects| {
-            let ListingSchedule { full, any } =
-                ListingSchedule::new(layout, None, Duration::from_secs(20), objects);
+            let ObjectListingSchedule { full, any } =
+                ObjectListingSchedule::new(layout, None, Duration::from_secs(20), objects);
             (full.as_secs(), any.as_secs())
         };
         assert_eq!(

@@ -18,21 +18,21 @@ use driftless_core::timing::TimingSettings;
 use driftless_engine::status::ScanProgress;
 use driftless_objects as objects;
 use driftless_objects::layout::ObjectLayout;
-use driftless_objects::object_verdict::SyncTask;
+use driftless_objects::object_verdict::ObjectSyncMode;
 use driftless_objects::store::{ListedObject, ObjectSkipReason};
-use driftless_objects::sync_pass::{SyncTally, pass};
+use driftless_objects::sync_pass::{ObjectSyncCounts, pass};
 use driftless_objects::transfer::{ObjectCopier, TransferBudget};
 use futures_util::TryStreamExt as _;
 use metrics::counter;
 
-use crate::config::{Config, ObjectPipeline};
-use crate::pipeline::live_status::{LiveStatus, ObjectStatus};
+use crate::config::{Config, ObjectPipelineConfig};
+use crate::pipeline::live_status::{LiveStatus, ObjectReplicaStatus};
 use crate::state_dir::StateDir;
 
 /// Both sides of a pipeline that copies objects.
-pub(crate) struct ObjectRoute {
+pub(crate) struct OpenObjectPipeline {
     /// The pipeline's configuration.
-    pub pipeline: ObjectPipeline,
+    pub pipeline: ObjectPipelineConfig,
     /// The pipeline's directory for local state.
     pub local: StateDir,
     /// The pipeline's status.
@@ -42,19 +42,19 @@ pub(crate) struct ObjectRoute {
     pub timing: TimingSettings,
 }
 
-impl ObjectRoute {
+impl OpenObjectPipeline {
     /// Opens both sides. Connects to nothing.
     ///
     /// # Errors
     /// Config, if this build cannot open a side.
-    pub(crate) fn open(config: &Config, pipeline: &ObjectPipeline) -> Result<Self> {
+    pub(crate) fn open(config: &Config, pipeline: &ObjectPipelineConfig) -> Result<Self> {
         Self::open_with(config, pipeline, LiveStatus::new(&pipeline.name))
     }
 
-    /// Like [`ObjectRoute::open`], for a pipeline that reports to `status`.
+    /// Like [`OpenObjectPipeline::open`], for a pipeline that reports to `status`.
     pub(crate) fn open_with(
         config: &Config,
-        pipeline: &ObjectPipeline,
+        pipeline: &ObjectPipelineConfig,
         status: LiveStatus,
     ) -> Result<Self> {
         let local = StateDir::new(&config.state_dir, &pipeline.name);
@@ -104,7 +104,7 @@ impl ObjectRoute {
         self.copier.sink.make().await?;
         self.copier.sink.protect_like(&*self.copier.source).await?;
         if !self.has_same_sides() {
-            self.save(&ObjectStatus::default());
+            self.save(&ObjectReplicaStatus::default());
             self.local.save_cursor("");
             drop(std::fs::remove_dir_all(&self.copier.uploads));
             self.local.save_sides(&self.sides_text());
@@ -115,12 +115,12 @@ impl ObjectRoute {
     /// Does `task` for the objects whose names sort after `tally.done`; see [`pass`].
     async fn pass(
         &self,
-        task: SyncTask,
-        tally: &mut SyncTally,
-        progress: &(dyn Fn(&SyncTally) + Sync),
+        task: ObjectSyncMode,
+        tally: &mut ObjectSyncCounts,
+        progress: &(dyn Fn(&ObjectSyncCounts) + Sync),
     ) -> Result<()> {
         let is_full = tally.done.is_empty();
-        let progress = |tally: &SyncTally| {
+        let progress = |tally: &ObjectSyncCounts| {
             let walk = ScanProgress {
                 rows: tally.listed.objects,
                 bytes: tally.listed.bytes,
@@ -139,7 +139,7 @@ impl ObjectRoute {
 
     /// Fails if a full listing has found nothing at the source, although the copy holds objects. Teleport removes no
     /// objects, so the source's URI is probably wrong, or its disk is not mounted.
-    async fn refuse_emptied(&self, tally: &SyncTally) -> Result<()> {
+    async fn refuse_emptied(&self, tally: &ObjectSyncCounts) -> Result<()> {
         let sink = &self.copier.sink;
         let source = &self.pipeline.src;
         let is_empty = tally.listed.objects == 0 && source.layout != ObjectLayout::Raw;
@@ -151,20 +151,20 @@ impl ObjectRoute {
     }
 
     /// Returns what the last listing on this machine has found.
-    pub(crate) fn listed(&self) -> ObjectStatus {
+    pub(crate) fn listed(&self) -> ObjectReplicaStatus {
         if self.has_same_sides() {
             self.local.state().listed
         } else {
-            ObjectStatus::default()
+            ObjectReplicaStatus::default()
         }
     }
 
     /// Updates and saves `known` after a listing that has begun at `begun`, and has copied what it could.
     fn note_listing(
         &self,
-        known: &mut ObjectStatus,
+        known: &mut ObjectReplicaStatus,
         begun: UnixMicros,
-        tally: &SyncTally,
+        tally: &ObjectSyncCounts,
         is_full: bool,
     ) {
         if tally.failed.objects == 0 {
@@ -178,13 +178,13 @@ impl ObjectRoute {
         self.save(known);
     }
 
-    fn save(&self, known: &ObjectStatus) {
+    fn save(&self, known: &ObjectReplicaStatus) {
         self.local.note(|state| state.listed = known.clone());
     }
 }
 
 /// Returns one sentence for each reason why objects are not in the replica as the source shows them.
-fn warnings(tally: &SyncTally) -> Vec<String> {
+fn warnings(tally: &ObjectSyncCounts) -> Vec<String> {
     let left_out = tally
         .left_out
         .iter()
@@ -215,7 +215,7 @@ fn warnings(tally: &SyncTally) -> Vec<String> {
 }
 
 /// Returns what an operator must solve.
-fn problem(tally: &SyncTally) -> Option<String> {
+fn problem(tally: &ObjectSyncCounts) -> Option<String> {
     difference(tally).or_else(|| {
         let denied = tally.left_out.get(&ObjectSkipReason::Denied)?;
         let advice = "allow it, also for their KMS keys; for AWS, `driftless check --print-iam` prints the policy";
@@ -235,7 +235,7 @@ fn count(id: &str, status: &LiveStatus, bytes: u64) {
 }
 
 /// Returns a sentence that names the objects that differ, and says what to do. Returns `None` if none differ.
-fn difference(tally: &SyncTally) -> Option<String> {
+fn difference(tally: &ObjectSyncCounts) -> Option<String> {
     let count = tally.different.objects;
     let examples = tally.different.examples();
     (count > 0).then(|| {

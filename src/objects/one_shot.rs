@@ -7,25 +7,25 @@ use driftless_core::telemetry::waits::waiting;
 use driftless_core::timing::wall_clock;
 use driftless_engine::status::PipelinePhase;
 use driftless_engine::status_reason::StatusReason;
-use driftless_objects::object_verdict::SyncTask;
+use driftless_objects::object_verdict::ObjectSyncMode;
 use driftless_objects::store::ObjectSkipReason;
-use driftless_objects::sync_pass::SyncTally;
+use driftless_objects::sync_pass::ObjectSyncCounts;
 use jiff::Timestamp;
 
 use crate::objects::run::frontier;
-use crate::objects::{ObjectRoute, check, problem, warnings};
+use crate::objects::{OpenObjectPipeline, check, problem, warnings};
 use crate::owner;
 use crate::pipeline::control_socket::{self, ControlRequest, LocalProcessState};
-use crate::pipeline::live_status::ObjectStatus;
+use crate::pipeline::live_status::ObjectReplicaStatus;
 use crate::pipeline::reports::{CloneReport, VerifyReport};
 use crate::pipeline::status::{PipelineState, PipelineStatus, positions};
 
 /// Copies all missing objects. The caller must own the pipeline.
 pub(crate) async fn copy_all(
-    route: &ObjectRoute,
-    task: SyncTask,
-    tally: &mut SyncTally,
-    known: &mut ObjectStatus,
+    route: &OpenObjectPipeline,
+    task: ObjectSyncMode,
+    tally: &mut ObjectSyncCounts,
+    known: &mut ObjectReplicaStatus,
 ) -> Result<()> {
     let begun = wall_clock();
     waiting("the source and the destination to answer", route.connect()).await?;
@@ -39,10 +39,10 @@ pub(crate) async fn copy_all(
 }
 
 /// Copies all missing objects, unless another process runs the pipeline.
-async fn copy_alone(route: &ObjectRoute, task: SyncTask) -> Result<SyncTally> {
+async fn copy_alone(route: &OpenObjectPipeline, task: ObjectSyncMode) -> Result<ObjectSyncCounts> {
     let _ownership =
         owner::acquire_or_fail(&route.local, &format!("copy {}", route.pipeline.name))?;
-    let mut tally = SyncTally::default();
+    let mut tally = ObjectSyncCounts::default();
     copy_all(route, task, &mut tally, &mut route.listed())
         .await
         .map(|()| tally)
@@ -52,10 +52,10 @@ async fn copy_alone(route: &ObjectRoute, task: SyncTask) -> Result<SyncTally> {
 ///
 /// # Errors
 /// If an object could not be copied, or differs from its copy. All other objects are still copied.
-pub(crate) async fn copy(route: &ObjectRoute) -> Result<CloneReport> {
+pub(crate) async fn copy(route: &OpenObjectPipeline) -> Result<CloneReport> {
     let name = route.pipeline.name.clone();
     let begun = Instant::now();
-    let tally = copy_alone(route, SyncTask::COPY).await?;
+    let tally = copy_alone(route, ObjectSyncMode::COPY).await?;
     warnings(&tally)
         .iter()
         .for_each(|warning| tracing::warn!(pipeline = name, "{warning}"));
@@ -97,13 +97,13 @@ pub(crate) async fn copy(route: &ObjectRoute) -> Result<CloneReport> {
 /// # Errors
 /// If a side cannot be read.
 pub(crate) async fn verify(
-    route: &ObjectRoute,
+    route: &OpenObjectPipeline,
     repair: bool,
     contents: bool,
 ) -> Result<VerifyReport> {
     let begun = Instant::now();
-    let mut tally = SyncTally::default();
-    let mut repaired = SyncTally::default();
+    let mut tally = ObjectSyncCounts::default();
+    let mut repaired = ObjectSyncCounts::default();
     let live = matches!(
         control_socket::status(&route.local, route.timing.limits.status).await?,
         LocalProcessState::Answers(_)
@@ -112,7 +112,7 @@ pub(crate) async fn verify(
     if repair && !live {
         repaired = copy_alone(
             route,
-            SyncTask {
+            ObjectSyncMode {
                 writes: true,
                 contents,
             },
@@ -122,7 +122,7 @@ pub(crate) async fn verify(
         // Two passes at once do no harm.
         route
             .pass(
-                SyncTask {
+                ObjectSyncMode {
                     writes: true,
                     contents,
                 },
@@ -140,7 +140,7 @@ pub(crate) async fn verify(
     waiting(
         "the comparison of all objects",
         route.pass(
-            SyncTask {
+            ObjectSyncMode {
                 writes: false,
                 contents,
             },
@@ -191,7 +191,7 @@ pub(crate) async fn verify(
 ///
 /// # Errors
 /// Corrupt, if the process runs another version of driftless.
-pub(crate) async fn status(route: &ObjectRoute) -> Result<PipelineStatus> {
+pub(crate) async fn status(route: &OpenObjectPipeline) -> Result<PipelineStatus> {
     let (state, reason) =
         match control_socket::status(&route.local, route.timing.limits.status).await? {
             LocalProcessState::Answers(view) => return Ok(*view),

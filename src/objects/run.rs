@@ -14,9 +14,9 @@ use driftless_core::timing::wall_clock;
 use driftless_engine::gauges::{self, PipelineGauges};
 use driftless_engine::status::PipelinePhase;
 use driftless_engine::status_reason::StatusReason;
-use driftless_objects::object_verdict::SyncTask;
+use driftless_objects::object_verdict::ObjectSyncMode;
 use driftless_objects::store::ObjectSkipReason;
-use driftless_objects::sync_pass::{SyncTally, pass};
+use driftless_objects::sync_pass::{ObjectSyncCounts, pass};
 use driftless_objects::transfer::ObjectCopier;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
@@ -25,10 +25,10 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::objects::announcements::{AnnouncedSessions, RecordingProgress};
-use crate::objects::listing_schedule::ListingSchedule;
-use crate::objects::{ObjectRoute, problem, warnings};
+use crate::objects::listing_schedule::ObjectListingSchedule;
+use crate::objects::{OpenObjectPipeline, problem, warnings};
 use crate::pipeline::control_socket::{self, ControlRequest, ControlSocketServer};
-use crate::pipeline::live_status::{LiveStatus, ObjectStatus};
+use crate::pipeline::live_status::{LiveStatus, ObjectReplicaStatus};
 use crate::pipeline::pipeline_builder::{self, StopSignals};
 
 /// How often to poll the schedule, the announcements and the status.
@@ -49,13 +49,13 @@ pub(crate) struct RecordingAnnouncer {
 
 /// A running pipeline.
 struct ObjectPipelineRunner<'a> {
-    route: &'a ObjectRoute,
+    route: &'a OpenObjectPipeline,
     announcer: Option<RecordingAnnouncer>,
     /// The status of the cluster's state, or else of the announcer.
     leader: Option<LiveStatus>,
     /// Asks for a full listing at once.
     relist: &'a Notify,
-    known: Mutex<ObjectStatus>,
+    known: Mutex<ObjectReplicaStatus>,
     /// The size of the last full listing, and how long the last listing took.
     last: Mutex<(u64, Duration)>,
 }
@@ -73,7 +73,7 @@ pub(crate) fn frontier(complete: Option<UnixMicros>) -> Checkpoint {
 /// # Errors
 /// If a side refuses driftless at the first start.
 pub(crate) async fn run(
-    route: &ObjectRoute,
+    route: &OpenObjectPipeline,
     announcer: Option<RecordingAnnouncer>,
     leader: Option<LiveStatus>,
     stops: StopSignals,
@@ -102,7 +102,7 @@ pub(crate) async fn run(
 }
 
 async fn follow(
-    route: &ObjectRoute,
+    route: &OpenObjectPipeline,
     announcer: Option<RecordingAnnouncer>,
     leader: Option<LiveStatus>,
     relist: &Notify,
@@ -140,7 +140,7 @@ async fn follow(
 
 /// Waits until both sides answer. If a side refuses access, fails at once, unless this pipeline has connected to the
 /// same source and destination before.
-async fn connect(route: &ObjectRoute) -> Result<()> {
+async fn connect(route: &OpenObjectPipeline) -> Result<()> {
     let mut failures = 0;
     loop {
         match waiting("the source and the destination to answer", route.connect()).await {
@@ -163,7 +163,7 @@ async fn connect(route: &ObjectRoute) -> Result<()> {
 }
 
 /// Reports a failure, and pauses before the retry.
-async fn pause_after(route: &ObjectRoute, error: &Error, failures: u32, longest: Duration) {
+async fn pause_after(route: &OpenObjectPipeline, error: &Error, failures: u32, longest: Duration) {
     let pause = backoff::pause(Duration::from_millis(500), longest, failures);
     route.status.update_progress(|progress| {
         progress.reason = Some(StatusReason::Failed(error.to_string()))
@@ -173,11 +173,11 @@ async fn pause_after(route: &ObjectRoute, error: &Error, failures: u32, longest:
 }
 
 impl ObjectPipelineRunner<'_> {
-    fn schedule(&self) -> ListingSchedule {
-        let ObjectRoute {
+    fn schedule(&self) -> ObjectListingSchedule {
+        let OpenObjectPipeline {
             pipeline, timing, ..
         } = self.route;
-        ListingSchedule::new(
+        ObjectListingSchedule::new(
             pipeline.src.layout,
             pipeline.list_every,
             timing.periods.listing,
@@ -215,7 +215,7 @@ impl ObjectPipelineRunner<'_> {
             }
             let begun = wall_clock();
             let started = Instant::now();
-            let ListingSchedule { full, any } = self.schedule();
+            let ObjectListingSchedule { full, any } = self.schedule();
             let is_full =
                 failures > 0 || full == any || last_full.is_none_or(|at| at.elapsed() >= full);
             let yesterday = time(begun - DAY)
@@ -253,22 +253,25 @@ impl ObjectPipelineRunner<'_> {
     }
 
     /// Copies all missing objects after the name `after`. Retries until it has tried them all.
-    async fn list_after(&self, after: String, is_full: bool) -> SyncTally {
+    async fn list_after(&self, after: String, is_full: bool) -> ObjectSyncCounts {
         let route = self.route;
         let saved = Mutex::new(Instant::now());
-        let progress = |tally: &SyncTally| {
+        let progress = |tally: &ObjectSyncCounts| {
             let mut saved = saved.lock();
             if is_full && saved.elapsed() > SAVE_EVERY {
                 *saved = Instant::now();
                 route.local.save_cursor(&tally.done);
             }
         };
-        let mut tally = SyncTally {
+        let mut tally = ObjectSyncCounts {
             done: after,
-            ..SyncTally::default()
+            ..ObjectSyncCounts::default()
         };
         let mut failures = 0;
-        while let Err(error) = route.pass(SyncTask::COPY, &mut tally, &progress).await {
+        while let Err(error) = route
+            .pass(ObjectSyncMode::COPY, &mut tally, &progress)
+            .await
+        {
             failures += 1;
             // While a side is down, retry sooner: a retry costs only one request, and an operator is waiting.
             let ObjectCopier { source, sink, .. } = &*route.copier;
@@ -289,7 +292,7 @@ impl ObjectPipelineRunner<'_> {
         tally
     }
 
-    fn report_listing(&self, begun: UnixMicros, tally: &SyncTally, is_full: bool) {
+    fn report_listing(&self, begun: UnixMicros, tally: &ObjectSyncCounts, is_full: bool) {
         let id = &self.route.pipeline.name;
         let mut known = self.known.lock();
         let is_first = self.route.status.update_progress(|progress| {
@@ -353,10 +356,10 @@ impl ObjectPipelineRunner<'_> {
     }
 
     async fn copy_session(&self, queue: &AnnouncedSessions, session: String) {
-        let mut tally = SyncTally::default();
+        let mut tally = ObjectSyncCounts::default();
         let listed = pass(
             &self.route.copier,
-            SyncTask::COPY,
+            ObjectSyncMode::COPY,
             &session,
             &mut tally,
             &|_| {},

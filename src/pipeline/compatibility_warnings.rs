@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use driftless_core::endpoint::SideSummary;
+use driftless_core::endpoint::EndpointSummary;
 use driftless_core::model::CheckFinding;
 
 /// LIMIT: seconds by which a server's clock may differ from this machine's without a warning. Clocks that NTP sets
@@ -18,8 +18,8 @@ const LOAD_SCHEMA: &str = "this pipeline does not copy these; load the schema be
 
 /// Returns the warnings for a copy from `source` to `sink`. Each comes with the side that it is about: `src` or `dst`.
 pub(crate) fn warnings(
-    source: &SideSummary,
-    sink: &SideSummary,
+    source: &EndpointSummary,
+    sink: &EndpointSummary,
 ) -> Vec<(&'static str, CheckFinding)> {
     let of_sink = [
         clock(sink),
@@ -38,7 +38,7 @@ pub(crate) fn warnings(
         .collect()
 }
 
-fn clock(side: &SideSummary) -> Option<CheckFinding> {
+fn clock(side: &EndpointSummary) -> Option<CheckFinding> {
     let ahead = side
         .clock_ahead
         .filter(|ahead| ahead.abs() > MAX_CLOCK_SKEW)?;
@@ -53,7 +53,7 @@ fn clock(side: &SideSummary) -> Option<CheckFinding> {
     ))
 }
 
-fn encodings(source: &SideSummary, sink: &SideSummary) -> Option<CheckFinding> {
+fn encodings(source: &EndpointSummary, sink: &EndpointSummary) -> Option<CheckFinding> {
     let from = source.encoding.as_deref()?;
     let to = sink.encoding.as_deref()?;
     if from == to || to == "SQL_ASCII" {
@@ -79,7 +79,7 @@ fn encodings(source: &SideSummary, sink: &SideSummary) -> Option<CheckFinding> {
     Some(CheckFinding::warning(what, advice))
 }
 
-fn missing_objects(source: &SideSummary, sink: &SideSummary) -> Option<CheckFinding> {
+fn missing_objects(source: &EndpointSummary, sink: &EndpointSummary) -> Option<CheckFinding> {
     let mut by_type: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for object in source
         .objects
@@ -102,7 +102,7 @@ fn missing_objects(source: &SideSummary, sink: &SideSummary) -> Option<CheckFind
 }
 
 /// Warns if items expire on one side only.
-fn expiries(source: &SideSummary, sink: &SideSummary) -> Option<CheckFinding> {
+fn expiries(source: &EndpointSummary, sink: &EndpointSummary) -> Option<CheckFinding> {
     let (what, advice) = match (source.expiry.as_ref()?, sink.expiry.as_ref()?) {
         (from, to) if from == to => return None,
         (Some(from), None) => (
@@ -127,7 +127,7 @@ fn expiries(source: &SideSummary, sink: &SideSummary) -> Option<CheckFinding> {
 mod tests {
     use super::*;
 
-    fn told(source: &SideSummary, sink: &SideSummary) -> Vec<(&'static str, String)> {
+    fn told(source: &EndpointSummary, sink: &EndpointSummary) -> Vec<(&'static str, String)> {
         warnings(source, sink)
             .into_iter()
             .map(|(side, finding)| (side, finding.what))
@@ -136,12 +136,12 @@ mod tests {
 
     #[test]
     fn clock_difference_above_ten_seconds_is_a_warning() {
-        let at = |ahead| SideSummary {
+        let at = |ahead| EndpointSummary {
             clock_ahead: ahead,
-            ..SideSummary::default()
+            ..EndpointSummary::default()
         };
         assert_eq!(told(&at(Some(10)), &at(Some(-10))), []);
-        assert_eq!(told(&at(None), &SideSummary::default()), []);
+        assert_eq!(told(&at(None), &EndpointSummary::default()), []);
         let found = told(&at(Some(-1200)), &at(Some(11)));
         assert!(
             found[0].0 == "src" && found[0].1.contains("1200 s behind"),
@@ -155,9 +155,9 @@ mod tests {
 
     #[test]
     fn encodings_that_may_refuse_text_are_a_warning() {
-        let of = |encoding: &str| SideSummary {
+        let of = |encoding: &str| EndpointSummary {
             encoding: Some(encoding.into()),
-            ..SideSummary::default()
+            ..EndpointSummary::default()
         };
         for (from, to, warns) in [
             ("UTF8", "UTF8", false),
@@ -173,17 +173,17 @@ mod tests {
                 "{from} to {to}"
             );
         }
-        assert_eq!(told(&of("SQL_ASCII"), &SideSummary::default()), []);
+        assert_eq!(told(&of("SQL_ASCII"), &EndpointSummary::default()), []);
     }
 
     #[test]
     fn missing_objects_are_counted_by_type_with_examples() {
-        let of = |names: &[&str]| SideSummary {
+        let of = |names: &[&str]| EndpointSummary {
             objects: names
                 .iter()
                 .map(|name| ("view".to_owned(), (*name).to_owned()))
                 .collect(),
-            ..SideSummary::default()
+            ..EndpointSummary::default()
         };
         assert_eq!(told(&of(&["a", "b"]), &of(&["b", "a", "c"])), []);
         let found = told(&of(&["a", "b", "c", "d", "e"]), &of(&["b"]));
@@ -193,12 +193,12 @@ mod tests {
 
     #[test]
     fn expiry_on_one_side_only_is_a_warning() {
-        let by = |name: Option<&str>| SideSummary {
+        let by = |name: Option<&str>| EndpointSummary {
             expiry: Some(name.map(str::to_owned)),
-            ..SideSummary::default()
+            ..EndpointSummary::default()
         };
         assert_eq!(told(&by(Some("at")), &by(Some("at"))), []);
-        assert_eq!(told(&by(Some("at")), &SideSummary::default()), []);
+        assert_eq!(told(&by(Some("at")), &EndpointSummary::default()), []);
         assert!(
             told(&by(Some("at")), &by(None))[0]
                 .1

@@ -259,10 +259,10 @@ fn other_version(local: &StateDir) -> Error {
 }
 
 /// A path to the socket that fits into the kernel's limit. If the socket's own path is too long, `path` leads through
-/// a [`FolderAlias`], and is valid only while this value lives.
+/// a [`ShortFolderAlias`], and is valid only while this value lives.
 struct SocketPath {
     path: PathBuf,
-    _alias: Option<FolderAlias>,
+    _alias: Option<ShortFolderAlias>,
 }
 
 impl SocketPath {
@@ -272,7 +272,7 @@ impl SocketPath {
             return Ok(Self { path, _alias: None });
         }
 
-        let alias = FolderAlias::new(local.dir())?;
+        let alias = ShortFolderAlias::new(local.dir())?;
         Ok(Self {
             path: alias.path().join(socket),
             _alias: Some(alias),
@@ -282,10 +282,10 @@ impl SocketPath {
 
 /// A short name for a folder: its descriptor in `/proc/self/fd`, which needs no writable disk.
 #[cfg(target_os = "linux")]
-struct FolderAlias(std::fs::File);
+struct ShortFolderAlias(std::fs::File);
 
 #[cfg(target_os = "linux")]
-impl FolderAlias {
+impl ShortFolderAlias {
     fn new(folder: &Path) -> std::io::Result<Self> {
         std::fs::File::open(folder).map(Self)
     }
@@ -299,10 +299,10 @@ impl FolderAlias {
 
 /// A short name for a folder: a link in a private folder of `/tmp`. `TMPDIR` itself may be too long.
 #[cfg(not(target_os = "linux"))]
-struct FolderAlias(tempfile::TempDir);
+struct ShortFolderAlias(tempfile::TempDir);
 
 #[cfg(not(target_os = "linux"))]
-impl FolderAlias {
+impl ShortFolderAlias {
     fn new(folder: &Path) -> std::io::Result<Self> {
         let private = std::fs::Permissions::from_mode(0o700);
         let alias = Self(

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use driftless_core::endpoint::SchemaAlignment;
+use driftless_core::endpoint::SchemaSyncScope;
 use driftless_core::error::{ErrorKind, Result};
 use driftless_core::telemetry::waits::{of_pipeline, waiting};
 use driftless_engine::phase::copy_once;
@@ -63,7 +63,7 @@ pub(crate) async fn copy(
     let Some(copied) = once(work, &route).await? else {
         return Ok(None);
     };
-    let aligned = Box::pin(schema_sync::align(&route, None, SchemaAlignment::Replica));
+    let aligned = Box::pin(schema_sync::align(&route, None, SchemaSyncScope::Replica));
     let Some(differences) = stop.run_until_cancelled(aligned).await else {
         return Ok(None);
     };

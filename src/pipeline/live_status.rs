@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use driftless_core::model::{Checkpoint, UnixMicros};
-use driftless_engine::status::{EngineStatus, PipelinePhase, ScanProgress, StatusHandle};
+use driftless_engine::status::{EngineStatus, EngineStatusHandle, PipelinePhase, ScanProgress};
 use driftless_engine::status_reason::StatusReason;
 use parking_lot::Mutex;
 
@@ -14,15 +14,15 @@ use super::status::PipelineStatus;
 /// The status of a pipeline, which other tasks can read. All clones share one status.
 #[derive(Clone, Debug)]
 pub(crate) struct LiveStatus {
-    engine: StatusHandle,
-    progress: Arc<Mutex<Option<ProgramProgress>>>,
+    engine: EngineStatusHandle,
+    progress: Arc<Mutex<Option<ProgressOutsideEngine>>>,
     reports: Arc<Mutex<MonitorReports>>,
 }
 
 /// How far a pipeline is while no engine runs it: before and after the engine, or because it copies objects or only
 /// fills a backup. The fields mean what those of [`EngineStatus`] mean, and are shown in their place.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct ProgramProgress {
+pub(crate) struct ProgressOutsideEngine {
     pub phase: PipelinePhase,
     pub reason: Option<StatusReason>,
     pub problem: Option<String>,
@@ -43,14 +43,14 @@ pub(crate) struct MonitorReports {
     /// Set if the pipeline's source is backed up.
     pub backup: Option<BackupStatus>,
     /// Set if the pipeline copies objects.
-    pub objects: Option<ObjectStatus>,
+    pub objects: Option<ObjectReplicaStatus>,
     /// How the schemas of both sides differ in a way that a person must correct.
     pub schema_problem: Option<String>,
 }
 
 /// What is known of a replica of objects.
 #[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-pub struct ObjectStatus {
+pub struct ObjectReplicaStatus {
     /// The replica has every object that the source had at this time, except those that are left out.
     pub listed: Option<jiff::Timestamp>,
     /// Number of objects that the last listing could not copy.
@@ -79,7 +79,7 @@ pub struct BackupStatus {
     pub error: Option<String>,
 }
 
-impl ProgramProgress {
+impl ProgressOutsideEngine {
     /// Goes on from where the engine has stopped.
     fn after(engine: EngineStatus) -> Self {
         Self {
@@ -121,7 +121,7 @@ impl LiveStatus {
     /// Creates the status of a pipeline that does not run yet.
     pub(crate) fn new(name: &str) -> Self {
         Self {
-            engine: StatusHandle::new(name),
+            engine: EngineStatusHandle::new(name),
             progress: Arc::default(),
             reports: Arc::default(),
         }
@@ -155,20 +155,23 @@ impl LiveStatus {
     }
 
     /// Returns the engine's own status, to tell it something, or to read what only it knows.
-    pub(crate) fn engine(&self) -> &StatusHandle {
+    pub(crate) fn engine(&self) -> &EngineStatusHandle {
         &self.engine
     }
 
     /// Returns the status for an engine that is about to run. From now on, its progress is shown.
-    pub(crate) fn hand_to_engine(&self) -> StatusHandle {
+    pub(crate) fn hand_to_engine(&self) -> EngineStatusHandle {
         *self.progress.lock() = None;
         self.engine.clone()
     }
 
     /// Changes the program's progress, and shows it until an engine gets the status. Call it only while none runs.
-    pub(crate) fn update_progress<T>(&self, change: impl FnOnce(&mut ProgramProgress) -> T) -> T {
+    pub(crate) fn update_progress<T>(
+        &self,
+        change: impl FnOnce(&mut ProgressOutsideEngine) -> T,
+    ) -> T {
         let mut progress = self.progress.lock();
-        change(progress.get_or_insert_with(|| ProgramProgress::after(self.engine.get())))
+        change(progress.get_or_insert_with(|| ProgressOutsideEngine::after(self.engine.get())))
     }
 
     /// Shows in which phase a pipeline is that no engine runs, and why.
@@ -195,10 +198,10 @@ impl LiveStatus {
         *self.reports.lock() = MonitorReports::default();
 
         if let Some(progress) = &mut *self.progress.lock() {
-            *progress = ProgramProgress {
+            *progress = ProgressOutsideEngine {
                 changes: progress.changes,
                 left_out: progress.left_out,
-                ..ProgramProgress::default()
+                ..ProgressOutsideEngine::default()
             };
         }
     }
@@ -223,7 +226,7 @@ mod tests {
     #[test]
     fn a_reset_keeps_only_the_counters() {
         let status = LiveStatus::new("recordings");
-        status.report(|reports| reports.objects = Some(ObjectStatus::default()));
+        status.report(|reports| reports.objects = Some(ObjectReplicaStatus::default()));
         status.update_progress(|progress| {
             progress.changes = 7;
             progress.consistent = true;

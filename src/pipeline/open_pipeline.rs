@@ -5,13 +5,13 @@
 
 use std::sync::Arc;
 
-use driftless_core::append_only::AppendOnly;
+use driftless_core::append_only::AppendOnlyPolicy;
 use driftless_core::convert::{ItemCodec, RowConverter};
 use driftless_core::endpoint::{EndpointSettings, SinkEndpoint, SourceEndpoint, are_mirrored};
 use driftless_core::error::{Error, ErrorKind, Result};
 use driftless_core::model::{
-    ChangeBatch, ChangeEdit, DataLayout, EventRetention, PipelineId, PipelineRecord, PipelineScope,
-    TopicPartition, UncomparedData, UnixMicros,
+    ChangeBatch, ChangeEdit, DataLayout, EventRetention, PipelineId, PipelineRecord,
+    StoredPipelineSettings, TopicPartition, UnixMicros, UnverifiedData,
 };
 use driftless_core::source::Source;
 use driftless_core::store::RowStore;
@@ -20,16 +20,18 @@ use driftless_core::transform::RowTransform;
 use driftless_engine::replication_mode::ReplicationMode;
 use driftless_lifecycle::TimelineId;
 use driftless_teleport::audit::conversion::AuditEventConverter;
-use driftless_teleport::audit::retention::{AuditRetention, AuditSide};
+use driftless_teleport::audit::retention::{AuditLogEndpoint, AuditRetention};
 use driftless_teleport::filter::rules::FilterProfile;
-use driftless_teleport::live_cluster_guard::{ClusterGuard, ClusterStore, GuardedStore};
+use driftless_teleport::live_cluster_guard::{ClusterStore, GuardedStore, RunningClusterDetector};
 use driftless_teleport::test_cluster::TestClusterCheck;
 use driftless_teleport::{audit, filter};
 
 use crate::config::SnapshotConfig;
 use crate::config::unreadable_source::{UNKNOWN, UnreadableSource};
-use crate::config::{Config, JournalSwitch, LaneCount, PipelineConfig};
-use crate::recovery::guard::{DestinationGuard, PrimarySource, ReplicaEnrollment, WritePermit};
+use crate::config::{Config, JournalEnablement, LaneCount, PipelineConfig};
+use crate::recovery::guard::{
+    DestinationGuard, DestinationWritePermit, PrimaryOnlySource, ReplicaEnrollment,
+};
 use crate::recovery::sites::ClusterSites;
 use crate::registry::{codec, converter, events};
 use crate::state_dir::StateDir;
@@ -48,7 +50,7 @@ pub(crate) struct OpenPipeline {
     /// The destination of the changes.
     pub sink: SinkEndpoint,
     /// Why the pipeline may write to its destination.
-    pub permit: WritePermit,
+    pub permit: DestinationWritePermit,
     /// Whether a copy may end the promotion of its destination.
     pub overwrites_primary: bool,
     /// The source's rows, unfiltered. If the source is a topic, this store has only the auth servers' heartbeats, from
@@ -61,17 +63,17 @@ pub(crate) struct OpenPipeline {
     /// Decode the items of the source and of the destination. Set only if they hold a cluster's state.
     pub codecs: Option<[Arc<dyn ItemCodec>; 2]>,
     /// Set if the source is a log whose events the sink must keep.
-    pub append_only: Option<Arc<dyn AppendOnly>>,
+    pub append_only: Option<Arc<dyn AppendOnlyPolicy>>,
     /// Converts between the two backends.
     pub converter: Arc<dyn RowConverter>,
     /// What the pipeline covers, and its number of lanes.
-    pub scope: PipelineScope,
+    pub scope: StoredPipelineSettings,
 
     /// The pipeline's directory for local state.
     pub local: StateDir,
 
     /// Announces uploaded recordings, and converts events. Set only for an audit pipeline.
-    audit: Option<Arc<audit::source::EventTransform>>,
+    audit: Option<Arc<audit::source::AuditSourceTransform>>,
     /// The periods, and the limits for an answer.
     pub timing: TimingSettings,
     /// The pipeline's share of `memory`, in bytes.
@@ -120,7 +122,7 @@ impl OpenPipeline {
             {
                 sites.backends[pipeline.direction.source] = None;
             } else if pipeline.leader.is_none() && !config.permissions.overwrite_live_cluster {
-                source.source = Arc::new(PrimarySource {
+                source.source = Arc::new(PrimaryOnlySource {
                     source: source.source,
                     sites: Arc::new(sites.clone()),
                     direction: pipeline.direction,
@@ -136,8 +138,8 @@ impl OpenPipeline {
         );
         let conversion = conversion(pipeline)?;
         let route = Self::converted(config, pipeline, source, conversion.clone())?;
-        let permit = sites.map_or(WritePermit::Granted, |sites| {
-            WritePermit::Replica(sites.into(), pipeline.destination())
+        let permit = sites.map_or(DestinationWritePermit::Granted, |sites| {
+            DestinationWritePermit::Replica(sites.into(), pipeline.destination())
         });
         let mut route = Self {
             whole_source,
@@ -147,7 +149,7 @@ impl OpenPipeline {
         if pipeline.rules.pseudonyms.is_some() {
             route
                 .source
-                .transform(&(Arc::new(filter::OneWayKeys) as Arc<dyn RowTransform>));
+                .transform(&(Arc::new(filter::PseudonymizedKeyStore) as Arc<dyn RowTransform>));
         }
         if route.is_cluster()
             && pipeline.direction.timeline != TimelineId::INITIAL
@@ -167,7 +169,7 @@ impl OpenPipeline {
             )?;
             route
                 .sink
-                .transform(&(Arc::new(NeverCopied(earlier)) as Arc<dyn RowTransform>));
+                .transform(&(Arc::new(UncopiedItemFilter(earlier)) as Arc<dyn RowTransform>));
         }
         let is_converted = conversion.is_some();
         if pipeline.is_audit() {
@@ -269,7 +271,7 @@ impl OpenPipeline {
             scope: scope(pipeline),
 
             local: StateDir::new(&config.state_dir, &pipeline.name),
-            permit: WritePermit::NoPrimary(sink.clone().into()),
+            permit: DestinationWritePermit::NoPrimary(sink.clone().into()),
             overwrites_primary: config.permissions.overwrite_live_cluster,
             source,
             sink,
@@ -291,16 +293,17 @@ impl OpenPipeline {
             .map(|conversion| conversion.sink.table())
         {
             self.sink.transform(
-                &(Arc::new(audit::sink::EventLookup(Arc::clone(table))) as Arc<dyn RowTransform>),
+                &(Arc::new(audit::sink::AuditEventLookup(Arc::clone(table)))
+                    as Arc<dyn RowTransform>),
             );
         }
         let PipelineConfig { src, dst, .. } = &self.pipeline;
         self.append_only = Some(Arc::new(AuditRetention {
-            source: AuditSide {
+            source: AuditLogEndpoint {
                 events: events(&**src)?,
                 retention: src.audit_retention().unwrap_or(EventRetention::USUAL),
             },
-            sink: AuditSide {
+            sink: AuditLogEndpoint {
                 events: events(&**dst)?,
                 retention: self.pipeline.retention().unwrap_or(EventRetention::USUAL),
             },
@@ -309,7 +312,7 @@ impl OpenPipeline {
         }));
 
         let transform =
-            audit::source::EventTransform::new(events(&*self.pipeline.src)?, conversion);
+            audit::source::AuditSourceTransform::new(events(&*self.pipeline.src)?, conversion);
         self.source
             .transform(&(Arc::clone(&transform) as Arc<dyn RowTransform>));
         self.audit = Some(transform);
@@ -354,7 +357,7 @@ impl OpenPipeline {
         DestinationGuard {
             pipeline: self.id.clone(),
             permit: if self.overwrites_primary {
-                WritePermit::Granted
+                DestinationWritePermit::Granted
             } else {
                 self.permit.clone()
             },
@@ -386,7 +389,7 @@ impl OpenPipeline {
 
     /// Returns what a copy asks before its first write.
     pub(crate) fn enrollment(&self) -> Option<ReplicaEnrollment> {
-        let WritePermit::Replica(sites, to) = &self.permit else {
+        let DestinationWritePermit::Replica(sites, to) = &self.permit else {
             return None;
         };
         // The store of audit events has no record, and its guard asks that of the state.
@@ -408,7 +411,7 @@ impl OpenPipeline {
 
     /// Returns the reader of the auth servers' heartbeats. Returns `None` if the user lets driftless
     /// write under running ones.
-    pub(crate) fn heartbeats(&self) -> Option<ClusterGuard> {
+    pub(crate) fn heartbeats(&self) -> Option<RunningClusterDetector> {
         // No cluster can run on a topic.
         if self.overwrites || self.sink.topic.is_some() {
             return None;
@@ -433,7 +436,7 @@ impl OpenPipeline {
             slice: self.pipeline.src.slice(),
             source_timeout: self.timing.limits.answer,
         };
-        Some(ClusterGuard::new(
+        Some(RunningClusterDetector::new(
             watched,
             codecs.map(|[of_source, _]| Arc::clone(of_source)),
         ))
@@ -555,7 +558,7 @@ impl OpenPipeline {
     ///
     /// # Errors
     /// When a side does not answer.
-    pub(crate) async fn unseen(&self, count: bool) -> Result<Vec<UncomparedData>> {
+    pub(crate) async fn unseen(&self, count: bool) -> Result<Vec<UnverifiedData>> {
         let mut all = self.source.inspector.unseen(count).await?;
         all.extend(self.sink.inspector.unseen(count).await?);
         Ok(all)
@@ -603,9 +606,9 @@ impl OpenPipeline {
 
 /// Hides the items of a former primary that its replica could not hold, by the converter of that direction. Nobody has
 /// deleted them, so a failback keeps them.
-struct NeverCopied(Arc<dyn RowConverter>);
+struct UncopiedItemFilter(Arc<dyn RowConverter>);
 
-impl RowTransform for NeverCopied {
+impl RowTransform for UncopiedItemFilter {
     fn rows(&self, batch: &mut ChangeBatch) -> Result<()> {
         batch.edit(|row, _| {
             Ok(if matches!(self.0.left_out(row), Ok(Some(_))) {
@@ -655,7 +658,7 @@ fn named(error: Error, config: &Config, pipeline: &PipelineConfig) -> Error {
 
 /// Returns the scope of a pipeline. Destinations compare its strings with those that they have stored, so their
 /// form must never change.
-fn scope(pipeline: &PipelineConfig) -> PipelineScope {
+fn scope(pipeline: &PipelineConfig) -> StoredPipelineSettings {
     let src = &*pipeline.src;
     let dst = &*pipeline.dst;
     let mut extent = pipeline.rules.extent();
@@ -663,7 +666,7 @@ fn scope(pipeline: &PipelineConfig) -> PipelineScope {
     // The order in the configuration makes no difference.
     extent.sort_unstable();
     extent.dedup();
-    let is_journaled = pipeline.journal.enabled != JournalSwitch::Off;
+    let is_journaled = pipeline.journal.enabled != JournalEnablement::Off;
     let lanes = match pipeline.lanes {
         LaneCount::Fixed(lanes) => lanes,
         // Each lane would write the positions of the heartbeats, and one carries all the rest.
@@ -683,7 +686,7 @@ fn scope(pipeline: &PipelineConfig) -> PipelineScope {
         src.backend(),
         dst.backend()
     );
-    PipelineScope {
+    StoredPipelineSettings {
         layout,
         extent: extent.join("\n"),
         lanes,
@@ -708,7 +711,7 @@ mod tests {
         }
     }
 
-    fn scope_of(rest: &str) -> PipelineScope {
+    fn scope_of(rest: &str) -> StoredPipelineSettings {
         let yaml =
             format!("src: {{type: sqlite, path: /a}}\ndst: {{type: sqlite, path: /b}}\n{rest}");
         let config = config::parse("clone.yaml", &yaml, &Nothing).unwrap();

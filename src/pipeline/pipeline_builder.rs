@@ -3,23 +3,23 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use driftless_core::damage_policy::RawPolicy;
+use driftless_core::damage_policy::RawDamagePolicy;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::OwnerId;
 use driftless_engine::admission::Overrides;
 use driftless_engine::clock::RealClock;
-use driftless_engine::lane::executor::ThreadHost;
+use driftless_engine::lane::executor::ThreadLaneExecutor;
 use driftless_engine::pipeline::{EnginePipeline, EngineSettings, ReplacedRowLog};
-use driftless_engine::status::{PipelinePhase, StatusHandle};
+use driftless_engine::status::{EngineStatusHandle, PipelinePhase};
 use driftless_engine::status_reason::StatusReason;
-use driftless_teleport::damage_policy::ClusterPolicy;
+use driftless_teleport::damage_policy::ClusterDamagePolicy;
 use tokio_util::sync::CancellationToken;
 
 use crate::config::{Config, SnapshotConfig};
 use crate::owner::{self, PipelineOwnership};
 use crate::pipeline::live_status::LiveStatus;
 use crate::pipeline::open_pipeline::OpenPipeline;
-use crate::pipeline::replaced_items::{ReplacedItemsFile, SaveOccasion};
+use crate::pipeline::replaced_items::{ItemSaveTrigger, ReplacedItemsFile};
 use crate::state_dir::StateDir;
 
 /// Pause between two attempts to take a lock that another process holds.
@@ -95,8 +95,11 @@ pub(crate) fn pipeline(
         append_only: route.append_only.clone(),
         converter: Arc::clone(&route.converter),
         damage_policy: match route.codecs.clone() {
-            Some(codecs) => Arc::new(ClusterPolicy::new(codecs, configured.brake_kinds.clone())),
-            None => Arc::new(RawPolicy(Arc::clone(&route.converter))),
+            Some(codecs) => Arc::new(ClusterDamagePolicy::new(
+                codecs,
+                configured.brake_kinds.clone(),
+            )),
+            None => Arc::new(RawDamagePolicy(Arc::clone(&route.converter))),
         },
         guard: Some(Arc::new(route.guard())),
         demotion: route
@@ -105,7 +108,7 @@ pub(crate) fn pipeline(
         control: route.sink.control.clone(),
         replaced: replaced(route, starts_with_diff, &status),
         clock: Arc::new(RealClock::default()),
-        host: Arc::new(ThreadHost::new(tokio::runtime::Handle::current())),
+        host: Arc::new(ThreadLaneExecutor::new(tokio::runtime::Handle::current())),
         status,
         stop,
     }
@@ -128,10 +131,10 @@ pub(crate) fn observer(route: &OpenPipeline, config: &Config) -> EnginePipeline 
 pub(crate) fn replaced(
     route: &OpenPipeline,
     is_seeded: bool,
-    status: &StatusHandle,
+    status: &EngineStatusHandle,
 ) -> Option<Arc<dyn ReplacedRowLog>> {
     let status = status.clone();
-    let occasion = SaveOccasion { is_seeded, status };
+    let occasion = ItemSaveTrigger { is_seeded, status };
     Some(Arc::new(ReplacedItemsFile::new(
         &route.local,
         route.codecs.clone()?,

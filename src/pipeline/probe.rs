@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Checkpoint, CheckpointEntry, PipelineRecord, Position, WalkId};
+use driftless_core::model::{Checkpoint, CheckpointMarker, FullScanId, PipelineRecord, Position};
 use driftless_engine::session_plan::{self, SessionPlan};
 
 use crate::owner;
@@ -44,19 +44,19 @@ pub(crate) async fn is_running(route: &OpenPipeline) -> Result<bool> {
     {
         return Ok(true);
     }
-    ObservedRecord::read(route)
+    ObservedPipelineRecord::read(route)
         .await?
         .is_run_elsewhere(route, route.timing.limits.long_owner_watch())
         .await
 }
 
 /// The destination's record of the pipeline, if it has one, and when it was read.
-pub(crate) struct ObservedRecord {
+pub(crate) struct ObservedPipelineRecord {
     pub(crate) record: Option<PipelineRecord>,
     at: Instant,
 }
 
-impl ObservedRecord {
+impl ObservedPipelineRecord {
     pub(crate) async fn read(route: &OpenPipeline) -> Result<Self> {
         Ok(Self {
             record: inspect(route).await?,
@@ -113,7 +113,7 @@ pub(crate) fn resyncs_after_restart(record: &PipelineRecord) -> bool {
     frontier
         .iter()
         .any(|(partition, _)| partition.is_volatile())
-        && frontier.names(&CheckpointEntry::Loaded.id())
+        && frontier.names(&CheckpointMarker::Loaded.id())
         && session_plan::generation(&record.checkpoints()) > 1
 }
 
@@ -129,6 +129,7 @@ pub(crate) fn is_rejoining(route: &OpenPipeline, record: &PipelineRecord) -> boo
 /// Whether `clone` has finished this copy, and no process has followed the source since.
 pub(crate) fn is_copied_once(record: &PipelineRecord) -> bool {
     let frontier = record.frontier();
-    *frontier.get(&WalkId::Clone(session_plan::newest_clone(std::slice::from_ref(&frontier))).id())
+    *frontier
+        .get(&FullScanId::Clone(session_plan::newest_clone(std::slice::from_ref(&frontier))).id())
         == Position::End
 }

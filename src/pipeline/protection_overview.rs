@@ -7,14 +7,14 @@ use driftless_core::error::Result;
 use driftless_core::model::{
     ChangeBatch, ChangeOp, DataLayout, RowChange, TopicPartition, UnixMicros,
 };
-use driftless_journal::{JournalReader, ReadOutcome};
+use driftless_journal::{JournalReadOutcome, JournalReader};
 use driftless_teleport::cluster_summary::ClusterSummary;
 use driftless_teleport::filter::item_classes::{self, ItemClass};
 use driftless_teleport::filter::rules::NEVER;
 
-use crate::config::{AnyPipeline, Config, DestinationSlot, PipelineConfig};
+use crate::config::{AnyPipeline, Config, DestinationSettingsField, PipelineConfig};
 use crate::pipeline::source_readers::ReadOnlyJournal;
-use crate::state_dir::{CachedState, StateDir};
+use crate::state_dir::{CachedPipelineState, StateDir};
 
 /// LIMIT: how far back the recent changes begin, and how many entries they have.
 const PERIOD: UnixMicros = 3_600_000_000;
@@ -64,8 +64,8 @@ impl ProtectionOverview {
 
 /// Returns [`ProtectionOverview::cluster`].
 pub(crate) fn cluster<'s>(
-    pipeline: &PipelineConfig<impl DestinationSlot>,
-    state: &'s CachedState,
+    pipeline: &PipelineConfig<impl DestinationSettingsField>,
+    state: &'s CachedPipelineState,
 ) -> Option<&'s ClusterSummary> {
     let watched = pipeline.verify_every.and(state.authorities.as_ref());
     watched.or(state.first_authorities.as_ref())
@@ -119,12 +119,14 @@ impl RecentChangeFollower {
             self.reader.skip_heartbeats(through, |_| true);
             let mut batch = ChangeBatch::unpooled();
             match self.reader.next(&mut batch, 256 << 10, through)? {
-                ReadOutcome::Run => batch
+                JournalReadOutcome::Run => batch
                     .rows()
                     .filter(|row| !row.table.is_pseudo())
                     .for_each(|row| self.note(row)),
-                ReadOutcome::Page(_) | ReadOutcome::Note(_) => {}
-                ReadOutcome::End | ReadOutcome::Torn(_) => return Ok(self.entries.clone()),
+                JournalReadOutcome::Page(_) | JournalReadOutcome::Note(_) => {}
+                JournalReadOutcome::End | JournalReadOutcome::Torn(_) => {
+                    return Ok(self.entries.clone());
+                }
             }
         }
     }

@@ -19,7 +19,7 @@ use driftless_core::convert::ItemCodec;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{BackendItem, ChangeBatch, ChangeOp, RowChange, UnixMicros};
 use driftless_engine::pipeline::ReplacedRowLog;
-use driftless_engine::status::StatusHandle;
+use driftless_engine::status::EngineStatusHandle;
 use driftless_teleport::filter::item_classes::{self, ItemClass};
 use jiff::Timestamp;
 use parking_lot::Mutex;
@@ -36,18 +36,18 @@ const OF_FAILBACK: &str = "only-old.yaml";
 const OF_REWIND: &str = "only-replica.yaml";
 
 /// When a destination may have items that its source never had.
-pub(crate) struct SaveOccasion {
+pub(crate) struct ItemSaveTrigger {
     /// Whether its first copy begins with an older state.
     pub is_seeded: bool,
     /// Says whether others have written to it since.
-    pub status: StatusHandle,
+    pub status: EngineStatusHandle,
 }
 
 /// Appends replaced items to a file that only its user may read.
 pub(crate) struct ReplacedItemsFile {
     local: StateDir,
     bodies: [Arc<dyn ItemCodec>; 2],
-    occasion: SaveOccasion,
+    occasion: ItemSaveTrigger,
     file: Mutex<Option<File>>,
 }
 
@@ -57,7 +57,7 @@ impl ReplacedItemsFile {
     pub(crate) fn new(
         local: &StateDir,
         bodies: [Arc<dyn ItemCodec>; 2],
-        occasion: SaveOccasion,
+        occasion: ItemSaveTrigger,
     ) -> Self {
         Self {
             local: local.clone(),
@@ -69,7 +69,7 @@ impl ReplacedItemsFile {
 
     /// Any other resync replaces only older items of the source.
     fn is_needed(&self) -> bool {
-        let SaveOccasion { is_seeded, status } = &self.occasion;
+        let ItemSaveTrigger { is_seeded, status } = &self.occasion;
         (*is_seeded && self.local.complete().is_none())
             || status.read(|status| status.difference.is_some())
     }
@@ -132,14 +132,14 @@ fn append(local: &StateDir, file: &mut File, text: &str) -> Result<()> {
 ///
 /// Pass the earlier state, then the replica, and then the later changes.
 #[derive(Default)]
-pub(crate) struct UnrecordedItems {
+pub(crate) struct ReplicaOnlyItemFinder {
     /// The hash of each earlier value, by that of its key.
     earlier: HashMap<u64, u64>,
     /// The replica's values, by their keys.
     found: BTreeMap<Vec<u8>, Vec<u8>>,
 }
 
-impl UnrecordedItems {
+impl ReplicaOnlyItemFinder {
     pub(crate) fn note_earlier(&mut self, row: RowChange<'_>, codec: &dyn ItemCodec) {
         if !is_passing(row.key)
             && let Ok(Some(value)) = codec.value(row)

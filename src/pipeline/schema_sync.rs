@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use driftless_core::endpoint::{DatabaseAdmin, SchemaAlignment};
+use driftless_core::endpoint::{DatabaseAdmin, SchemaSyncScope};
 use driftless_core::error::CommandObjection;
 use driftless_core::error::{ErrorKind, Result};
 use driftless_core::model::{CheckFinding, FindingSeverity};
@@ -25,7 +25,7 @@ pub(crate) fn database(route: &OpenPipeline) -> Option<&dyn DatabaseAdmin> {
 pub(crate) async fn align(
     route: &OpenPipeline,
     running: Option<&LiveStatus>,
-    how: SchemaAlignment,
+    how: SchemaSyncScope,
 ) -> Result<Vec<CheckFinding>> {
     let Some(database) = route.sink.database.as_ref().filter(|one| one.sees_source()) else {
         return Ok(Vec::new());
@@ -81,7 +81,7 @@ pub(crate) async fn follow<T>(route: &OpenPipeline, status: &LiveStatus) -> T {
         }
         let begun = Instant::now();
         let mut pause = route.timing.periods.tables;
-        let found = match Box::pin(align(route, Some(status), SchemaAlignment::Replica)).await {
+        let found = match Box::pin(align(route, Some(status), SchemaSyncScope::Replica)).await {
             Ok(found) => found,
             Err(error) => {
                 if failing.get_or_insert(begun).elapsed() > pause * 2 {
@@ -130,7 +130,7 @@ pub(crate) async fn go_live(route: &OpenPipeline, is_source_used: bool) -> Vec<S
     };
     let mut steps = Vec::new();
     if is_source_used {
-        steps.push(Box::pin(align(route, None, SchemaAlignment::Live)).await);
+        steps.push(Box::pin(align(route, None, SchemaSyncScope::Live)).await);
     }
     if !is_source_used || !sink.follows_schema() {
         let advice = "check that the replica has the last migration, and the application's privileges, foreign keys and triggers";

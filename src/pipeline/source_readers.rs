@@ -19,32 +19,36 @@ use driftless_core::timing::wall_clock;
 use driftless_journal::JournalItemReader;
 use driftless_journal::QuietStretch;
 use driftless_journal::relay::{
-    AckPolicy, CapturePause, HeadObservation, JournalRelay, ObservationLog, RelaySettings,
-    SnapshotSettings, blocking,
+    AckPolicy, CapturePause, HeadObservationLog, JournalRelay, RelaySettings, SnapshotSettings,
+    SourceHeadObservation, blocking,
 };
 use driftless_journal::{
-    EvictionPolicy, JournalDisk, JournalKey, JournalKeyring, JournalOptions, JournalReader,
-    JournalRetention, LocalDisk, OnDamage, ReadOutcome, check, pitr,
+    EvictionPolicy, JournalDamageAction, JournalDisk, JournalEncryptionKey, JournalKeyring,
+    JournalOptions, JournalReadOutcome, JournalReader, JournalRetention, LocalJournalDisk, check,
+    pitr,
 };
 use driftless_lifecycle::TimelineId;
 use driftless_teleport::filter::item_classes;
 use jiff::Timestamp;
 
 use crate::config::unreadable_source::UnreadableSource;
-use crate::config::{Config, DestinationSlot, PipelineConfig};
+use crate::config::{Config, DestinationSettingsField, PipelineConfig};
 use crate::pipeline::open_pipeline::FollowedSource;
 use crate::registry::{codec, damage_policy};
 use crate::state_dir::{ObservedPeriods, StateDir};
 
 /// Returns the folder of a pipeline's journal.
-pub(crate) fn folder(config: &Config, pipeline: &PipelineConfig<impl DestinationSlot>) -> PathBuf {
+pub(crate) fn folder(
+    config: &Config,
+    pipeline: &PipelineConfig<impl DestinationSettingsField>,
+) -> PathBuf {
     StateDir::new(&config.state_dir, &pipeline.reader).journal(pipeline.direction.timeline)
 }
 
 /// Returns what the writer of a pipeline's journal has seen of the source.
 pub(crate) fn observed(
     config: &Config,
-    pipeline: &PipelineConfig<impl DestinationSlot>,
+    pipeline: &PipelineConfig<impl DestinationSettingsField>,
 ) -> ObservedPeriods {
     StateDir::new(&config.state_dir, &pipeline.reader).observed(pipeline.direction.timeline)
 }
@@ -55,7 +59,7 @@ pub(crate) fn usual_delay(config: &Config) -> UnixMicros {
 }
 
 /// Records the observations in the reader's folder.
-struct SavedObservations {
+struct HeadObservationFile {
     local: StateDir,
     timeline: TimelineId,
     lacks_commit_times: bool,
@@ -66,8 +70,8 @@ struct SavedObservations {
     began: Option<UnixMicros>,
 }
 
-impl SavedObservations {
-    fn of(config: &Config, pipeline: &PipelineConfig<impl DestinationSlot>) -> Self {
+impl HeadObservationFile {
+    fn of(config: &Config, pipeline: &PipelineConfig<impl DestinationSettingsField>) -> Self {
         let lacks_commit_times = pipeline.src.traits().lacks_commit_times;
         let is_lost = lacks_commit_times && observed(config, pipeline).complete.is_none();
         let began = || {
@@ -88,8 +92,8 @@ impl SavedObservations {
     }
 }
 
-impl ObservationLog for SavedObservations {
-    fn note(&self, observation: HeadObservation) {
+impl HeadObservationLog for HeadObservationFile {
+    fn note(&self, observation: SourceHeadObservation) {
         let backlog_after = self.merges_backlog.then_some(self.usual_delay);
         self.local
             .save_observed(self.timeline, observation, self.began, backlog_after);
@@ -145,7 +149,7 @@ pub(crate) fn items(src: &dyn EndpointSettings) -> Result<Option<JournalItemRead
 /// Config if a key in `journal` is invalid.
 pub(crate) fn reader(
     config: &Config,
-    pipeline: &PipelineConfig<impl DestinationSlot>,
+    pipeline: &PipelineConfig<impl DestinationSettingsField>,
     name: &str,
     ack: AckPolicy,
     source: FollowedSource,
@@ -170,11 +174,11 @@ pub(crate) fn reader(
         ack,
         memory,
         disk: Box::new(move || {
-            LocalDisk::own(&folder).map(|folder| Arc::new(folder) as Arc<dyn JournalDisk>)
+            LocalJournalDisk::own(&folder).map(|folder| Arc::new(folder) as Arc<dyn JournalDisk>)
         }),
         options: Box::new(move || JournalOptions {
             keys: own.clone(),
-            on_damage: OnDamage::Cut,
+            on_damage: JournalDamageAction::Cut,
             segment_bytes,
             waiting_bytes,
             items: items.clone(),
@@ -195,7 +199,7 @@ pub(crate) fn reader(
                 is_vital,
             }),
         isolates_tables: pipeline.src.layout() == DataLayout::Raw && !pipeline.is_audit(),
-        observations: Some(Arc::new(SavedObservations::of(config, pipeline))),
+        observations: Some(Arc::new(HeadObservationFile::of(config, pipeline))),
         now: wall_clock,
         periods: config.timing.periods,
     };
@@ -226,7 +230,7 @@ impl ReadOnlyJournal {
     /// Config if the source is read without a journal, if the journal does not exist yet, or if a key is invalid.
     pub(crate) fn of(
         config: &Config,
-        pipeline: &PipelineConfig<impl DestinationSlot>,
+        pipeline: &PipelineConfig<impl DestinationSettingsField>,
     ) -> Result<Self> {
         let name = pipeline.reader.as_str();
         let folder = folder(config, pipeline);
@@ -250,7 +254,7 @@ impl ReadOnlyJournal {
                 "cannot open the journal of {name}: {why}"
             )));
         }
-        let disk = Arc::new(LocalDisk::at(&folder)) as Arc<dyn JournalDisk>;
+        let disk = Arc::new(LocalJournalDisk::at(&folder)) as Arc<dyn JournalDisk>;
         let shares = pipeline.shares.clone();
         let pipelines = if shares.is_empty() {
             vec![pipeline.name.clone()]
@@ -273,7 +277,7 @@ impl ReadOnlyJournal {
     /// Also Config, if the journal belongs to another source: two configurations without a `name` use the same folder.
     pub(crate) fn history_of(
         config: &Config,
-        pipeline: &PipelineConfig<impl DestinationSlot>,
+        pipeline: &PipelineConfig<impl DestinationSettingsField>,
     ) -> Result<Self> {
         let log = Self::of(config, pipeline)?;
         let sides = StateDir::new(&config.state_dir, &pipeline.reader).sides();
@@ -325,9 +329,9 @@ impl ReadOnlyJournal {
                 reader.skip_heartbeats(through, is_needless);
                 let mut batch = ChangeBatch::unpooled();
                 match reader.next(&mut batch, 1 << 20, through)? {
-                    ReadOutcome::Run => visit(state, &batch),
-                    ReadOutcome::Page(_) | ReadOutcome::Note(_) => {}
-                    ReadOutcome::End | ReadOutcome::Torn(_) => return Ok(()),
+                    JournalReadOutcome::Run => visit(state, &batch),
+                    JournalReadOutcome::Page(_) | JournalReadOutcome::Note(_) => {}
+                    JournalReadOutcome::End | JournalReadOutcome::Torn(_) => return Ok(()),
                 }
             }
         };
@@ -360,7 +364,7 @@ pub(crate) fn turned_off_ahead(
     if pipeline.is_journaled() || !holds_any(&folder) {
         return None;
     }
-    let disk: Arc<dyn JournalDisk> = Arc::new(LocalDisk::at(&folder));
+    let disk: Arc<dyn JournalDisk> = Arc::new(LocalJournalDisk::at(&folder));
     let end = end(&disk, &keys(pipeline).ok()?).ok()??;
     end.is_ahead_of(frontier).then_some(folder)
 }
@@ -394,7 +398,7 @@ pub(crate) fn unread(config: &Config) -> Vec<ReadOnlyJournal> {
         .collect();
     names.sort_unstable();
     let log = |(name, folder): (String, PathBuf)| {
-        let disk = Arc::new(LocalDisk::at(&folder)) as Arc<dyn JournalDisk>;
+        let disk = Arc::new(LocalJournalDisk::at(&folder)) as Arc<dyn JournalDisk>;
         ReadOnlyJournal {
             name,
             pipelines: Vec::new(),
@@ -421,7 +425,7 @@ pub(crate) fn unread(config: &Config) -> Vec<ReadOnlyJournal> {
 /// Removes the journals of earlier timelines that `retain` no longer keeps. No writer tidies them.
 pub(crate) fn remove_old_journals(
     config: &Config,
-    pipeline: &PipelineConfig<impl DestinationSlot>,
+    pipeline: &PipelineConfig<impl DestinationSettingsField>,
 ) {
     /// LIMIT: so many earlier timelines stay at any age: the one before a failover, and the one before its return.
     const KEPT: usize = 2;
@@ -444,7 +448,7 @@ pub(crate) fn remove_old_journals(
         .filter(|journal| age(journal) > Some(pipeline.journal.retain))
     {
         // Another pipeline of this reader may still be on that timeline.
-        if let Ok(_unused) = LocalDisk::own(journal)
+        if let Ok(_unused) = LocalJournalDisk::own(journal)
             && let Err(error) = std::fs::remove_dir_all(journal)
         {
             tracing::warn!(%error, "cannot remove {}, which holds secrets", journal.display());
@@ -455,7 +459,7 @@ pub(crate) fn remove_old_journals(
 /// Checks the journal of a pipeline, or the settings of the journal that it will have. Returns the problems.
 pub(crate) fn findings(
     config: &Config,
-    pipeline: &PipelineConfig<impl DestinationSlot>,
+    pipeline: &PipelineConfig<impl DestinationSettingsField>,
 ) -> Vec<CheckFinding> {
     if !pipeline.is_journaled() {
         return Vec::new();
@@ -470,7 +474,7 @@ pub(crate) fn findings(
             )];
         }
     };
-    let expected = check::JournalExpectations {
+    let expected = check::JournalCheckInput {
         max_bytes: pipeline.journal.max_bytes,
         snapshot_every: pipeline.journal.snapshot_every.map(micros),
         now: wall_clock(),
@@ -509,9 +513,9 @@ fn holds_any(folder: &Path) -> bool {
     })
 }
 
-fn keys(pipeline: &PipelineConfig<impl DestinationSlot>) -> Result<JournalKeyring> {
+fn keys(pipeline: &PipelineConfig<impl DestinationSettingsField>) -> Result<JournalKeyring> {
     let parse = |text: &driftless_core::yaml::SecretString| {
-        JournalKey::parse(text.reveal()).map_err(|error| {
+        JournalEncryptionKey::parse(text.reveal()).map_err(|error| {
             error.during(format!("read the keys in `journal` of {}", pipeline.name))
         })
     };
@@ -531,7 +535,7 @@ fn keys(pipeline: &PipelineConfig<impl DestinationSlot>) -> Result<JournalKeyrin
 /// Returns the pipelines that read the same journal as `pipeline`, but that the user has not chosen with `-p`.
 pub(crate) fn unchosen_readers<'p>(
     config: &Config,
-    pipeline: &'p PipelineConfig<impl DestinationSlot>,
+    pipeline: &'p PipelineConfig<impl DestinationSettingsField>,
 ) -> Vec<&'p str> {
     let is_unchosen = |name: &&str| !config.pipelines.iter().any(|one| one.name == **name);
     let readers = if pipeline.is_journaled() {

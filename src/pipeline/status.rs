@@ -5,15 +5,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::mem::discriminant;
 
 use driftless_core::model::{Checkpoint, Position, TopicPartition, commit_time};
-use driftless_core::source::{CaptureMethod, CaptureProfile};
+use driftless_core::source::{CaptureMethod, PollingCaptureProfile};
 use driftless_core::telemetry::waits;
 use driftless_engine::session_plan;
-use driftless_engine::status::{EngineStatus, LoginStatus, PipelinePhase};
+use driftless_engine::status::{EngineStatus, LoginProbeStatus, PipelinePhase};
 use driftless_engine::status_reason::StatusReason;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use crate::pipeline::live_status::{BackupStatus, ObjectStatus};
+use crate::pipeline::live_status::{BackupStatus, ObjectReplicaStatus};
 use crate::pipeline::status_reasons::StatusReasons;
 use crate::verdict::ProtectionVerdict;
 
@@ -117,7 +117,7 @@ pub struct PipelineStatus {
     pub lag_changes: Option<u64>,
     /// How a source that is polled gets its changes, and whether `lag_seconds` is an estimate.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub feed: Option<CaptureProfile>,
+    pub feed: Option<PollingCaptureProfile>,
     /// For each partition, the position up to which the destination has all changes.
     pub frontier: String,
     /// The newest position of the source, per partition.
@@ -146,7 +146,7 @@ pub struct PipelineStatus {
     pub left_out: u64,
     /// Set if the pipeline copies objects.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub objects: Option<ObjectStatus>,
+    pub objects: Option<ObjectReplicaStatus>,
     /// Why no auth server may start on the replica, if the process of this machine has found a reason.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unfit: Option<String>,
@@ -423,7 +423,7 @@ fn login_problem(status: &EngineStatus) -> Option<String> {
     [&status.source_login, &status.sink_login]
         .into_iter()
         .filter(|login| !(is_known && login.is_doubtful()))
-        .find_map(LoginStatus::problem)
+        .find_map(LoginProbeStatus::problem)
 }
 
 /// Returns one reason for the tables that are being resynced, and one for each error that stops some.

@@ -3,8 +3,8 @@
 
 use std::convert::Infallible;
 
-use driftless_core::append_only::{LogComparison, TamperAlarm};
-use driftless_core::control_record::{ControlRecord, ControlStore};
+use driftless_core::append_only::{AuditLogComparison, TamperAlarm};
+use driftless_core::control_record::{ControlRecord, ControlRecordStore};
 use driftless_core::error::Result;
 use driftless_core::telemetry::names;
 use driftless_core::timing::wall_clock;
@@ -17,7 +17,7 @@ use crate::pipeline::live_status::LiveStatus;
 use crate::pipeline::open_pipeline::OpenPipeline;
 use crate::pipeline::reports::VerifyReport;
 
-fn control(route: &OpenPipeline) -> Option<&dyn ControlStore> {
+fn control(route: &OpenPipeline) -> Option<&dyn ControlRecordStore> {
     route
         .sink
         .control
@@ -89,7 +89,7 @@ pub(crate) async fn note_comparison(route: &OpenPipeline, verified: &VerifyRepor
     let raised = ControlRecord::edit(control, |record| {
         let last = record
             .compared
-            .insert(name.to_owned(), LogComparison { timeline, found });
+            .insert(name.to_owned(), AuditLogComparison { timeline, found });
         let known = last
             .filter(|last| last.timeline == timeline)
             .map_or(at_start, |last| last.found);

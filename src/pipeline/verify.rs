@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{self, UncomparedData, time};
+use driftless_core::model::{self, UnverifiedData, time};
 use driftless_core::page_reader::any_row;
-use driftless_core::source::{CaptureProfile, CompletenessEvidence};
+use driftless_core::source::{CompletenessEvidence, PollingCaptureProfile};
 use driftless_core::telemetry::waits::waiting;
 use driftless_core::timing::wall_clock;
 use driftless_engine::admission::{WriteRefusal, admit};
@@ -62,13 +62,13 @@ pub(crate) async fn verify(
 }
 
 /// The result of a comparison that `status` does not know yet.
-pub(crate) struct UnrecordedComparison {
+pub(crate) struct UnsavedVerifyResult {
     pub verified: VerifyReport,
     is_unconfirmed: bool,
 }
 
 /// Compares both sides, and records nothing.
-pub(crate) async fn compare(route: &OpenPipeline, show: usize) -> Result<UnrecordedComparison> {
+pub(crate) async fn compare(route: &OpenPipeline, show: usize) -> Result<UnsavedVerifyResult> {
     let begun = Instant::now();
     let pipeline = &route.pipeline;
     let frontier = probe::inspect(route)
@@ -102,7 +102,7 @@ pub(crate) async fn compare(route: &OpenPipeline, show: usize) -> Result<Unrecor
         append_only: route.append_only.clone(),
         converter: Arc::clone(&route.converter),
         clock: Arc::new(RealClock::default()),
-        patience: pipeline.lag_budget + feed.map(CaptureProfile::delay).unwrap_or_default(),
+        patience: pipeline.lag_budget + feed.map(PollingCaptureProfile::delay).unwrap_or_default(),
         live: probe::is_running(route).await?,
     };
 
@@ -114,11 +114,11 @@ pub(crate) async fn compare(route: &OpenPipeline, show: usize) -> Result<Unrecor
         && !any_row(&*route.source.store, |_| Ok(true)).await?
         && any_row(&*route.whole_sink, |_| Ok(true)).await?
     {
-        let emptied = UncomparedData::new(
+        let emptied = UnverifiedData::new(
             "the source is empty, but the replica holds events; check `src`",
             "",
         );
-        unseen.push(UncomparedData {
+        unseen.push(UnverifiedData {
             is_requested: true,
             ..emptied
         });
@@ -147,13 +147,13 @@ pub(crate) async fn compare(route: &OpenPipeline, show: usize) -> Result<Unrecor
         head: positions(&verdict.head),
         seconds: begun.elapsed().as_secs_f64(),
     };
-    Ok(UnrecordedComparison {
+    Ok(UnsavedVerifyResult {
         verified,
         is_unconfirmed,
     })
 }
 
-impl UnrecordedComparison {
+impl UnsavedVerifyResult {
     /// If the source is lost later, `status` and `promote` can learn of the differences only from this record.
     pub(crate) fn save(&self, route: &OpenPipeline) {
         let Self {

@@ -13,7 +13,7 @@ use driftless_core::model::{PartitionId, Position, UnixMicros};
 use driftless_core::yaml::units;
 use driftless_journal::pitr::RecoveryTarget as Resolved;
 use driftless_journal::{
-    self, JournalDisk, JournalKeyring, JournalSnapshot, ReaderCursor, SegmentInfo,
+    self, JournalDisk, JournalKeyring, JournalReaderCursor, JournalSnapshot, SegmentInfo,
     list as segments, snapshots, verify_beside,
 };
 use serde::Serialize;
@@ -35,7 +35,7 @@ pub(crate) struct JournalListing {
     /// The journal's segments, the oldest first.
     pub segments: Vec<SegmentInfo>,
     /// The registered readers, each with the number of bytes that the journal keeps for it.
-    pub readers: Vec<(ReaderCursor, u64)>,
+    pub readers: Vec<(JournalReaderCursor, u64)>,
     /// The complete snapshots, the oldest first. An error if they could not be read.
     pub snapshots: Result<Vec<JournalSnapshot>>,
 }
@@ -43,7 +43,7 @@ pub(crate) struct JournalListing {
 impl JournalListing {
     /// Returns the readers that belong to no pipeline any more. The readers of a pipeline are named `<pipeline>`,
     /// `<pipeline>-replay` and `<pipeline>-restore`.
-    pub(crate) fn orphaned_readers(&self) -> impl Iterator<Item = &ReaderCursor> {
+    pub(crate) fn orphaned_readers(&self) -> impl Iterator<Item = &JournalReaderCursor> {
         let follows = |name: &str| {
             let mut rest = self
                 .pipelines
@@ -258,14 +258,14 @@ pub(crate) fn advice(folder: &str) -> String {
 /// Config, if the folder cannot be read.
 pub(crate) fn ls(log: &ReadOnlyJournal) -> Result<JournalListing> {
     let segments = segments(&log.disk)?;
-    let kept = |cursor: &ReaderCursor| {
+    let kept = |cursor: &JournalReaderCursor| {
         segments
             .iter()
             .filter(|s| s.last >= cursor.sequence)
             .map(|s| s.bytes)
             .sum()
     };
-    let readers = ReaderCursor::all(&*log.disk)?
+    let readers = JournalReaderCursor::all(&*log.disk)?
         .into_iter()
         .map(|cursor| (kept(&cursor), cursor));
     Ok(JournalListing {
@@ -326,7 +326,7 @@ mod tests {
 
     #[test]
     fn readers_without_a_pipeline_are_found_by_name() {
-        let reader = |name: &str| (ReaderCursor::new(name, 1, 0), 0);
+        let reader = |name: &str| (JournalReaderCursor::new(name, 1, 0), 0);
         let listing = JournalListing {
             name: "state".into(),
             pipelines: vec!["state".into(), "audit".into()],

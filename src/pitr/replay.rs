@@ -8,10 +8,12 @@ use std::sync::Arc;
 
 use driftless_core::batch_pool::BatchPool;
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{ChangeBatch, ChangeOp, DataLayout, HistoryRange, RowChange, family};
+use driftless_core::model::{
+    ChangeBatch, ChangeOp, DataLayout, JournalReplayRange, RowChange, family,
+};
 use driftless_journal::pitr::{
-    EmptyStore, RecoveryPoint, RecoveryTarget as Resolved, ReplaySource, ReplaySpeed, SpanSummary,
-    find_point, survey,
+    EmptyStore, RecoveryPoint, RecoveryTarget as Resolved, ReplaySource, ReplaySpanSummary,
+    ReplaySpeed, find_point, survey,
 };
 use driftless_journal::time_range;
 use driftless_journal::{JournalDisk, JournalKeyring, JournalReader};
@@ -24,7 +26,7 @@ use crate::pipeline::open_pipeline::OpenPipeline;
 use crate::pipeline::reports::{PlannedChanges, ReplayReport};
 use crate::pipeline::source_readers::ReadOnlyJournal;
 use crate::pipeline::status::positions;
-use crate::pitr::history_writer::{PastRun, seek, speed};
+use crate::pitr::history_writer::{HistoryWriteRun, seek, speed};
 use crate::pitr::journal::HistoryBound;
 
 /// What to replay.
@@ -78,7 +80,7 @@ pub(crate) async fn replay(
         .speed
         .as_deref()
         .map_or(Ok(ReplaySpeed::Max), speed)?;
-    let work = PastRun::new(config, pipeline, log, "replay", options.force)?;
+    let work = HistoryWriteRun::new(config, pipeline, log, "replay", options.force)?;
     let request = options.request();
     let unfinished = if options.test_cluster {
         work.resumable(&request).await?
@@ -109,7 +111,7 @@ pub(crate) async fn dry_run(
     log: &ReadOnlyJournal,
     options: &ReplayOptions,
 ) -> Result<(ReplayReport, Vec<PlannedChanges>)> {
-    let work = PastRun::new(config, pipeline, log, "replay", options.force)?;
+    let work = HistoryWriteRun::new(config, pipeline, log, "replay", options.force)?;
     let covers = find(&work, options, options.request()).await?;
     let (found, past, route) = open(&work, &covers, ReplaySpeed::Max).await?;
 
@@ -163,7 +165,11 @@ fn category(row: RowChange<'_>, layout: DataLayout) -> std::borrow::Cow<'_, str>
     }
 }
 
-fn replayed(pipeline: &PipelineConfig, covers: &HistoryRange, found: &SpanSummary) -> ReplayReport {
+fn replayed(
+    pipeline: &PipelineConfig,
+    covers: &JournalReplayRange,
+    found: &ReplaySpanSummary,
+) -> ReplayReport {
     ReplayReport {
         name: pipeline.name.clone(),
         from: positions(&covers.begin),
@@ -176,10 +182,10 @@ fn replayed(pipeline: &PipelineConfig, covers: &HistoryRange, found: &SpanSummar
 
 /// Reads the range once to check it, and opens a route from the journal to the destination.
 async fn open(
-    work: &PastRun<'_>,
-    covers: &HistoryRange,
+    work: &HistoryWriteRun<'_>,
+    covers: &JournalReplayRange,
     speed: ReplaySpeed,
-) -> Result<(SpanSummary, Arc<ReplaySource>, OpenPipeline)> {
+) -> Result<(ReplaySpanSummary, Arc<ReplaySource>, OpenPipeline)> {
     let span = work.span(covers);
     let past = ReplaySource::new(span.clone(), speed);
     let found = work.reading(move |_, _| survey(&span)).await?;
@@ -194,10 +200,10 @@ async fn open(
 
 /// Finds the start and the end of the replay in the journal as it is now.
 async fn find(
-    work: &PastRun<'_>,
+    work: &HistoryWriteRun<'_>,
     options: &ReplayOptions,
     request: String,
-) -> Result<HistoryRange> {
+) -> Result<JournalReplayRange> {
     let since = options.since.clone();
     let until = options.until.clone();
     let ends = work.reading(move |disk, keys| {
@@ -215,7 +221,7 @@ async fn find(
     let (begin, end) = ends.await?;
     let whole = begin.at.clone();
     let frame = begin.frame;
-    Ok(HistoryRange {
+    Ok(JournalReplayRange {
         request,
         snapshot: None,
         whole,
@@ -246,7 +252,7 @@ fn locate(
 
 #[cfg(test)]
 mod tests {
-    use driftless_core::model::{PartitionId, Position, PositionStepping};
+    use driftless_core::model::{PartitionId, Position, PositionDerivation};
 
     use super::*;
 
@@ -256,7 +262,7 @@ mod tests {
         batch.begin(
             &PartitionId::new("p"),
             Position::Start,
-            PositionStepping::Ordinal,
+            PositionDerivation::Ordinal,
         );
         let table = batch.table(&Arc::default());
         for key in [

@@ -6,7 +6,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use driftless_backup::{DownloadedJournal, LogEntryManifest, RestoreWindow, WindowFit};
+use driftless_backup::{
+    BackupEntryManifest, DownloadedJournal, RestoreWindow, RestoreWindowTolerance,
+};
 use driftless_core::error::{Error, ErrorKind, Result};
 use driftless_core::model::{BrakeHold, UnixMicros, commit_time};
 use driftless_core::telemetry::waits::waiting;
@@ -30,7 +32,7 @@ use crate::state_dir::{ObservedPeriods, StateDir};
 
 /// Who has chosen a time.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum TimeOrigin {
+pub(crate) enum RecoveryTimeOrigin {
     /// The operator, who must get the state of that time.
     Named,
     /// The brake, which means the place before a change. That is known even if the time of the change is not.
@@ -71,7 +73,7 @@ impl<'c> JournalHistory<'c> {
                 &reader,
                 &log,
                 time,
-                TimeOrigin::Named,
+                RecoveryTimeOrigin::Named,
             ))
             .await?;
         }
@@ -97,13 +99,13 @@ impl<'c> JournalHistory<'c> {
 pub(crate) struct BackupHistory {
     pub backup: BackupConfig,
     pub timelines: TimelineTree,
-    pub head: Option<LogEntryManifest>,
+    pub head: Option<BackupEntryManifest>,
     /// How far a capture may be behind without a pause.
     usual_delay: UnixMicros,
 }
 
 /// The state that a restore takes unless it is given a time.
-pub(crate) struct DefaultPoint {
+pub(crate) struct DefaultRecoveryPoint {
     pub download: Arc<DownloadedJournal>,
     /// `None` for the end of the download.
     pub at: Option<Timestamp>,
@@ -125,7 +127,7 @@ impl BackupHistory {
         )
         .await?;
 
-        let claims = head.iter().flat_map(LogEntryManifest::claims);
+        let claims = head.iter().flat_map(BackupEntryManifest::claims);
         let mut known: Vec<_> = claims.map(|claim| claim.timeline.clone()).collect();
         for writer in writers(config, &backup) {
             let cached = readers_by_timeline(config, &writer).into_iter();
@@ -143,11 +145,16 @@ impl BackupHistory {
     pub(crate) async fn download(
         &self,
         window: RestoreWindow,
-        origin: TimeOrigin,
+        origin: RecoveryTimeOrigin,
     ) -> Result<Arc<DownloadedJournal>> {
         let span = self.timelines.span_at(window.since)?;
-        let download =
-            read::download(&self.backup, span.timeline, window, WindowFit::Exact).await?;
+        let download = read::download(
+            &self.backup,
+            span.timeline,
+            window,
+            RestoreWindowTolerance::Exact,
+        )
+        .await?;
 
         let log = ReadOnlyJournal::from(Arc::clone(&download));
         if let Some(time) = window.until.or(window.since)
@@ -156,7 +163,7 @@ impl BackupHistory {
             return Err(end.refusal("on that timeline, the backup", time));
         }
         for time in [window.since, window.until].into_iter().flatten() {
-            let pause = CaptureTimes::of_backup(&download, self.usual_delay)
+            let pause = CaptureObservationTimes::of_backup(&download, self.usual_delay)
                 .pause_at(time.as_microsecond());
             refuse_in_pause(&log, pause, time, origin).await?;
         }
@@ -171,7 +178,7 @@ impl BackupHistory {
             &self.backup,
             timeline,
             RestoreWindow::at(time),
-            WindowFit::Nearest,
+            RestoreWindowTolerance::Nearest,
         )
         .await?;
         if time < nearest.earliest {
@@ -190,11 +197,11 @@ impl BackupHistory {
 
     /// Downloads the newest state, whatever the brake has made of it.
     pub(crate) async fn end(&self) -> Result<Arc<DownloadedJournal>> {
-        Box::pin(self.download(RestoreWindow::default(), TimeOrigin::Named)).await
+        Box::pin(self.download(RestoreWindow::default(), RecoveryTimeOrigin::Named)).await
     }
 
     /// Downloads the newest state that is neither abandoned nor a disaster that nobody has accepted.
-    pub(crate) async fn default_point(&self) -> Result<DefaultPoint> {
+    pub(crate) async fn default_point(&self) -> Result<DefaultRecoveryPoint> {
         let newest = match self.head.clone().filter(|head| head.snapshot.is_some()) {
             None => Box::pin(self.backup.open()?.newest()).await?,
             head => head,
@@ -228,19 +235,19 @@ impl BackupHistory {
     async fn last_good_point(
         &self,
         span: TimelineSpan,
-        newest: Option<LogEntryManifest>,
-    ) -> Result<DefaultPoint> {
+        newest: Option<BackupEntryManifest>,
+    ) -> Result<DefaultRecoveryPoint> {
         if let Some(rewound_to) = span.until.filter(|_| span.is_rewound) {
             let download = read::download(
                 &self.backup,
                 span.timeline,
                 RestoreWindow::at(rewound_to),
-                WindowFit::Exact,
+                RestoreWindowTolerance::Exact,
             )
             .await?;
             let log = ReadOnlyJournal::from(Arc::clone(&download));
             let end = ends_before(&log, log.complete(), rewound_to).await?;
-            return Ok(DefaultPoint {
+            return Ok(DefaultRecoveryPoint {
                 download,
                 at: end.is_none().then_some(rewound_to),
                 hold: None,
@@ -254,7 +261,7 @@ impl BackupHistory {
                     &self.backup,
                     span.timeline,
                     RestoreWindow::default(),
-                    WindowFit::Exact,
+                    RestoreWindowTolerance::Exact,
                 )
                 .await?;
                 end.last.brake.clone()
@@ -265,10 +272,10 @@ impl BackupHistory {
                 &self.backup,
                 span.timeline,
                 RestoreWindow::default(),
-                WindowFit::Exact,
+                RestoreWindowTolerance::Exact,
             )
             .await?;
-            return Ok(DefaultPoint {
+            return Ok(DefaultRecoveryPoint {
                 download,
                 at: None,
                 hold: None,
@@ -280,11 +287,11 @@ impl BackupHistory {
         let mut at = hold.before;
         let log = ReadOnlyJournal::from(Arc::clone(&download));
         if let Some(before) = at
-            && let Some(ProvenEnd(end)) = ends_before(&log, log.complete(), before).await?
+            && let Some(LastProvenTime(end)) = ends_before(&log, log.complete(), before).await?
         {
             at = end.and_then(commit_time);
         }
-        Ok(DefaultPoint {
+        Ok(DefaultRecoveryPoint {
             download,
             at,
             hold: Some(hold),
@@ -297,7 +304,7 @@ pub(crate) async fn own_journal(
     config: &Config,
     reader: &AnyPipeline,
     time: Timestamp,
-    origin: TimeOrigin,
+    origin: RecoveryTimeOrigin,
 ) -> Result<ReadOnlyJournal> {
     let log = ReadOnlyJournal::history_of(config, reader)?;
     let own = reader.direction.timeline;
@@ -319,11 +326,12 @@ pub(crate) async fn prove_in_journal(
     reader: &AnyPipeline,
     log: &ReadOnlyJournal,
     time: Timestamp,
-    origin: TimeOrigin,
+    origin: RecoveryTimeOrigin,
 ) -> Result<()> {
     let proving = async {
         wait_for_journal(config, reader, log, time).await?;
-        let pause = CaptureTimes::of_journal(config, reader).pause_at(time.as_microsecond());
+        let pause =
+            CaptureObservationTimes::of_journal(config, reader).pause_at(time.as_microsecond());
         refuse_in_pause(log, pause, time, origin).await
     };
     proving.await.map_err(|error| offer_backup(error, reader))
@@ -367,7 +375,7 @@ async fn wait_for_journal(
     if observed() >= Some(time.as_microsecond()) {
         return Ok(());
     }
-    Err(ProvenEnd(end.0.max(observed())).refusal("this machine's journal", time))
+    Err(LastProvenTime(end.0.max(observed())).refusal("this machine's journal", time))
 }
 
 /// Returns the last time up to `time` that the journal of `reader` proves, if it proves any. A replica may learn that
@@ -384,8 +392,8 @@ pub(crate) async fn last_proven_time(
         return Ok(None);
     };
 
-    let times = CaptureTimes::of_journal(config, reader);
-    if let Some(ProvenEnd(end)) = ends_before(&log, times.observed.complete, time).await? {
+    let times = CaptureObservationTimes::of_journal(config, reader);
+    if let Some(LastProvenTime(end)) = ends_before(&log, times.observed.complete, time).await? {
         let Some(end) = end.and_then(commit_time) else {
             return Ok(None);
         };
@@ -440,9 +448,9 @@ pub(crate) fn offer_backup(error: Error, reader: &AnyPipeline) -> Error {
 }
 
 /// The last time that a history proves, if it proves any.
-struct ProvenEnd(Option<UnixMicros>);
+struct LastProvenTime(Option<UnixMicros>);
 
-impl ProvenEnd {
+impl LastProvenTime {
     fn refusal(&self, history: &str, time: Timestamp) -> Error {
         let advice = match self.0 {
             Some(end) => format!(
@@ -460,7 +468,7 @@ async fn ends_before(
     log: &ReadOnlyJournal,
     observed: Option<UnixMicros>,
     time: Timestamp,
-) -> Result<Option<ProvenEnd>> {
+) -> Result<Option<LastProvenTime>> {
     let time = time.as_microsecond();
     if Some(time) <= observed {
         return Ok(None);
@@ -471,7 +479,7 @@ async fn ends_before(
         return Ok(None);
     };
     let end = observed.max(point.latest.map(Timestamp::as_microsecond));
-    Ok((end < Some(time)).then_some(ProvenEnd(end)))
+    Ok((end < Some(time)).then_some(LastProvenTime(end)))
 }
 
 /// Fails if changes that were read after `time` may have been made before it.
@@ -479,12 +487,12 @@ async fn refuse_in_pause(
     log: &ReadOnlyJournal,
     pause: Option<CapturePause>,
     time: Timestamp,
-    origin: TimeOrigin,
+    origin: RecoveryTimeOrigin,
 ) -> Result<()> {
     let at = time.as_microsecond();
     refuse_in_backlog(log, at).await?;
 
-    let Some(pause) = pause.filter(|_| origin == TimeOrigin::Named) else {
+    let Some(pause) = pause.filter(|_| origin == RecoveryTimeOrigin::Named) else {
         return Ok(());
     };
     if !is_unknown_in_pause(log, pause, at).await? {
@@ -536,13 +544,13 @@ pub(crate) async fn before_backlog(log: &ReadOnlyJournal, at: UnixMicros) -> Opt
 }
 
 /// When the capture behind a history has followed its source.
-struct CaptureTimes {
+struct CaptureObservationTimes {
     observed: ObservedPeriods,
     /// How far it may be behind without a pause; `None` if the source tells commit times.
     usual_delay: Option<UnixMicros>,
 }
 
-impl CaptureTimes {
+impl CaptureObservationTimes {
     fn of(config: &Config, reader: &AnyPipeline, log: Option<&ReadOnlyJournal>) -> Self {
         match log.and_then(|log| log.download.as_deref()) {
             Some(download) => Self::of_backup(download, usual_delay(config)),
@@ -606,7 +614,7 @@ pub(crate) fn pause_at(
     log: &ReadOnlyJournal,
     at: UnixMicros,
 ) -> Option<CapturePause> {
-    CaptureTimes::of(config, reader, Some(log)).pause_at(at)
+    CaptureObservationTimes::of(config, reader, Some(log)).pause_at(at)
 }
 
 /// Returns the earliest time at which the source of `reader` can have made a change that has the time `at` in `log`.
@@ -616,7 +624,7 @@ pub(crate) fn earliest_commit(
     log: Option<&ReadOnlyJournal>,
     at: UnixMicros,
 ) -> UnixMicros {
-    let times = CaptureTimes::of(config, reader, log);
+    let times = CaptureObservationTimes::of(config, reader, log);
     let followed = times.pause_at(at).map_or(at, |pause| pause.from);
     followed - times.usual_delay.unwrap_or(0)
 }

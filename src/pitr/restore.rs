@@ -7,13 +7,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{BackendItem, HistoryRange, commit_time};
+use driftless_core::model::{BackendItem, JournalReplayRange, commit_time};
 use driftless_core::store::RowStore as _;
 use driftless_journal::pitr::{
-    RecoveryPoint, ReplaySource, ReplaySpeed, SnapshotStore, SpanSummary, base, survey,
+    RecoveryPoint, ReplaySource, ReplaySpanSummary, ReplaySpeed, SnapshotStore, base, survey,
 };
 use driftless_journal::{
-    JournalDisk, JournalKeyring, JournalReader, JournalSnapshot, SnapshotCoverage,
+    JournalDisk, JournalKeyring, JournalReader, JournalSnapshot, SnapshotTableCoverage,
     TableDifferences, snapshots,
 };
 use tokio_util::sync::CancellationToken;
@@ -24,12 +24,12 @@ use crate::pipeline::open_pipeline::OpenPipeline;
 use crate::pipeline::reports::RestoreReport;
 use crate::pipeline::source_readers::ReadOnlyJournal;
 use crate::pipeline::status::positions;
-use crate::pitr::history_writer::{PastRun, seek};
+use crate::pitr::history_writer::{HistoryWriteRun, seek};
 use crate::pitr::journal::HistoryBound;
 
 /// How a state is written.
 #[derive(Default)]
-pub(crate) struct WriteOptions {
+pub(crate) struct RestoreWriteOptions {
     /// Write into a destination that is not empty.
     pub force: bool,
     /// Read and check everything, and write nothing.
@@ -49,13 +49,13 @@ pub(crate) async fn restore(
     pipeline: &PipelineConfig,
     log: &ReadOnlyJournal,
     at: &HistoryBound,
-    options: WriteOptions,
+    options: RestoreWriteOptions,
     status: LiveStatus,
     stop: CancellationToken,
 ) -> Result<Option<RestoreReport>> {
-    let work = PastRun {
+    let work = HistoryWriteRun {
         kept: options.kept,
-        ..PastRun::new(config, pipeline, log, "restore", options.force)?
+        ..HistoryWriteRun::new(config, pipeline, log, "restore", options.force)?
     };
     // The end of a backup moves, so name the time with which an interrupted restore finds its snapshot again.
     let end = log
@@ -130,17 +130,17 @@ fn table_differences(
         .find(|next| next.id > snapshot.id);
     // Damage after the restored moment is no reason to fail.
     let next = next
-        .and_then(|next| SnapshotCoverage::read(disk, keys, &next).ok())
+        .and_then(|next| SnapshotTableCoverage::read(disk, keys, &next).ok())
         .unwrap_or_default();
     Ok((
-        SnapshotCoverage::read(disk, keys, snapshot)?.differences,
+        SnapshotTableCoverage::read(disk, keys, snapshot)?.differences,
         next.differences,
     ))
 }
 
 /// A restore that is ready to run.
 pub(crate) struct PreparedRestore {
-    found: SpanSummary,
+    found: ReplaySpanSummary,
     snapshot: JournalSnapshot,
     pub pages: SnapshotStore,
     pub past: Arc<ReplaySource>,
@@ -150,7 +150,10 @@ pub(crate) struct PreparedRestore {
 }
 
 /// Reads the snapshot and the changes once to check them, and opens a route to the destination.
-pub(crate) async fn open(work: &PastRun<'_>, covers: &HistoryRange) -> Result<PreparedRestore> {
+pub(crate) async fn open(
+    work: &HistoryWriteRun<'_>,
+    covers: &JournalReplayRange,
+) -> Result<PreparedRestore> {
     let span = work.span(covers);
     let number = covers.snapshot;
     let (found, pages, snapshot) = work
@@ -185,10 +188,10 @@ pub(crate) async fn open(work: &PastRun<'_>, covers: &HistoryRange) -> Result<Pr
 
 /// Finds the snapshot and the end of the changes in the journal as it is now.
 pub(crate) async fn find(
-    work: &PastRun<'_>,
+    work: &HistoryWriteRun<'_>,
     at: &HistoryBound,
     request: String,
-) -> Result<HistoryRange> {
+) -> Result<JournalReplayRange> {
     let at = at.clone();
     let found = work.reading(move |disk, keys| {
         let through = JournalReader::settled(&**disk);
@@ -213,7 +216,7 @@ pub(crate) async fn find(
     ) = found.await?;
     let begin = base.begin;
     let whole = base.whole;
-    Ok(HistoryRange {
+    Ok(JournalReplayRange {
         request,
         snapshot: Some(base.snapshot.id),
         begin,

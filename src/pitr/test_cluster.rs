@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use driftless_core::error::Result;
 use driftless_core::model::{
-    ChangeBatch, ChangeOp, ChangeSelection, Checkpoint, HistoryRange, LaneClaim, LaneCommit,
+    ChangeBatch, ChangeOp, ChangeSelection, Checkpoint, JournalReplayRange, LaneClaim, LaneCommit,
 };
 use driftless_core::page_reader::each_row;
 use driftless_core::telemetry::waits::waiting;
@@ -18,13 +18,13 @@ use tokio_util::sync::CancellationToken;
 
 use crate::pipeline::live_status::LiveStatus;
 use crate::pipeline::open_pipeline::OpenPipeline;
-use crate::pitr::history_writer::PastRun;
+use crate::pitr::history_writer::HistoryWriteRun;
 use crate::pitr::journal::HistoryBound;
 use crate::pitr::restore;
 
-impl PastRun<'_> {
+impl HistoryWriteRun<'_> {
     /// Returns the range of an unfinished run, if it has the same request and the same filters.
-    pub(crate) async fn resumable(&self, request: &str) -> Result<Option<HistoryRange>> {
+    pub(crate) async fn resumable(&self, request: &str) -> Result<Option<JournalReplayRange>> {
         let record = self
             .config
             .open_sink(self.configured)?

@@ -7,12 +7,14 @@ use std::sync::Arc;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::TopicPartition;
 use driftless_lifecycle::{
-    LifecycleCommand, PrimaryClaim, ReplicationDirection, SiteName, Timeline, TransitionAction,
+    ConfiguredSite, LifecycleCommand, PrimaryClaim, ReplicationDirection, Timeline,
+    TransitionAction,
 };
 use driftless_teleport::filter::item_classes::ItemClass;
 
 use crate::config::{
-    AnyPipeline, Config, FilterRules, LaneCount, ObjectPipeline, PipelineConfig, SnapshotConfig,
+    AnyPipeline, Config, FilterRules, LaneCount, ObjectPipelineConfig, PipelineConfig,
+    SnapshotConfig,
 };
 use crate::recovery::sites::ClusterSites;
 
@@ -38,7 +40,7 @@ pub(crate) fn apply(written: &Config, directions: &ClusterDirections) -> Result<
     for slices in written.replicas() {
         let direction = direction_of(slices[0].cluster_name());
         // The way back leaves out the topic, which may be lost too.
-        let slices = if direction.source == SiteName::Dst {
+        let slices = if direction.source == ConfiguredSite::Dst {
             &slices[..1]
         } else {
             slices
@@ -51,7 +53,7 @@ pub(crate) fn apply(written: &Config, directions: &ClusterDirections) -> Result<
     for pipeline in &mut turned.object_pipelines {
         if written
             .cluster_of_objects(pipeline)
-            .is_some_and(|cluster| direction_of(cluster).source == SiteName::Dst)
+            .is_some_and(|cluster| direction_of(cluster).source == ConfiguredSite::Dst)
         {
             *pipeline = reversed_objects(pipeline);
         }
@@ -66,8 +68,8 @@ pub(crate) fn turn(
     direction: ReplicationDirection,
 ) -> Result<PipelineConfig> {
     let mut turned = match direction.source {
-        SiteName::Src => pipeline.clone(),
-        SiteName::Dst => {
+        ConfiguredSite::Src => pipeline.clone(),
+        ConfiguredSite::Dst => {
             let origin = written.origin_of(pipeline).ok_or_else(|| {
                 Error::config(format!(
                     "cannot reverse {}: this file does not say which backend fills its topic; add the pipeline of the \
@@ -82,7 +84,7 @@ pub(crate) fn turn(
     turned.direction = direction;
     // Who overwrites a primary says in the file what becomes of its items.
     if direction.is_seeded && !written.permissions.overwrite_live_cluster
-        || direction.source == SiteName::Dst
+        || direction.source == ConfiguredSite::Dst
     {
         turned.snapshot = SnapshotConfig::Diff;
         turned.force = false;
@@ -99,8 +101,8 @@ pub(crate) fn reader_of(
     let origin = written.origin_of(pipeline).unwrap_or(pipeline);
     let name = TopicPartition::pipeline(&pipeline.name).to_owned();
     let src = match direction.source {
-        SiteName::Src => Arc::clone(&origin.src),
-        SiteName::Dst => pipeline
+        ConfiguredSite::Src => Arc::clone(&origin.src),
+        ConfiguredSite::Dst => pipeline
             .dst
             .as_source(&*origin.src)
             .unwrap_or_else(|| Arc::clone(&pipeline.dst)),
@@ -165,8 +167,8 @@ pub(crate) async fn primary_of(
 }
 
 /// Returns the pipeline that copies the objects of `pipeline` back.
-pub(crate) fn reversed_objects(pipeline: &ObjectPipeline) -> ObjectPipeline {
-    ObjectPipeline {
+pub(crate) fn reversed_objects(pipeline: &ObjectPipelineConfig) -> ObjectPipelineConfig {
+    ObjectPipelineConfig {
         is_reversed: !pipeline.is_reversed,
         src: pipeline.dst.clone(),
         dst: pipeline.src.clone(),
@@ -177,7 +179,7 @@ pub(crate) fn reversed_objects(pipeline: &ObjectPipeline) -> ObjectPipeline {
 /// Returns the `written` file with every pipeline pointing from `dst` to `src`.
 pub(crate) fn all_reversed(written: &Config) -> Result<Config> {
     let back = ReplicationDirection {
-        source: SiteName::Dst,
+        source: ConfiguredSite::Dst,
         ..ReplicationDirection::INITIAL
     };
     let clusters = written
@@ -214,7 +216,7 @@ pub(crate) fn timeline_read(
     let sites = ClusterSites::open(config, replica)?;
     let initial = PrimaryClaim {
         timeline: Timeline::INITIAL,
-        primary: sites.pair.location(SiteName::Src),
+        primary: sites.pair.location(ConfiguredSite::Src),
     };
     let mut known = std::iter::once(initial).chain(sites.cached_timelines());
     Ok(known.find(|claim| claim.timeline.id() == pipeline.direction.timeline))
@@ -239,7 +241,7 @@ pub(crate) fn readers_by_timeline(
             continue;
         }
         // A replica of a replica reads `src`, wherever the primary is.
-        let source = sites.pair.find(&primary).unwrap_or(SiteName::Src);
+        let source = sites.pair.find(&primary).unwrap_or(ConfiguredSite::Src);
         let direction = ReplicationDirection {
             source,
             timeline: timeline.id(),
@@ -247,12 +249,12 @@ pub(crate) fn readers_by_timeline(
         };
         let reader = match source {
             // The capture of a topic has no timelines.
-            SiteName::Src if replica.name != pipeline.name => pipeline.clone(),
-            SiteName::Src => PipelineConfig {
+            ConfiguredSite::Src if replica.name != pipeline.name => pipeline.clone(),
+            ConfiguredSite::Src => PipelineConfig {
                 direction,
                 ..pipeline.clone()
             },
-            SiteName::Dst => reader_of(written, replica, direction),
+            ConfiguredSite::Dst => reader_of(written, replica, direction),
         };
         all.push((timeline, reader));
     }

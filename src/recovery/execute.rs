@@ -5,12 +5,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use driftless_core::control_record::{ControlLease, ControlRecord};
+use driftless_core::control_record::{CaptureOwnerLease, ControlRecord};
 use driftless_core::endpoint::SinkEndpoint;
 use driftless_core::error::{Error, ErrorKind, Result};
 use driftless_core::failpoint;
 use driftless_core::model::{LaneClaim, LaneRecord, OwnerId, PipelineId, PipelineRecord};
-use driftless_lifecycle::{SiteName, SiteReading, SiteRecord, TransitionAction};
+use driftless_lifecycle::{ConfiguredSite, SiteRecord, SiteRecordReading, TransitionAction};
 use serde_json::Value;
 
 use crate::recovery::observe::{ClusterView, reading_in};
@@ -107,7 +107,7 @@ impl ClusterView {
     /// Adds `receipts` to those of a site that is the primary already.
     pub(crate) async fn add_receipts(
         &self,
-        site: SiteName,
+        site: ConfiguredSite,
         receipts: &PromotionReceipts,
     ) -> Result<()> {
         let add = |control: &mut ControlRecord| {
@@ -120,7 +120,7 @@ impl ClusterView {
     /// Compares and sets the record of a site. Holds and leases may change meanwhile.
     async fn write(
         &mut self,
-        site: SiteName,
+        site: ConfiguredSite,
         record: &SiteRecord,
         receipts: &PromotionReceipts,
     ) -> Result<()> {
@@ -147,12 +147,12 @@ impl ClusterView {
 
         self.topology = self
             .topology
-            .with(site, SiteReading::Record(record.clone().into()));
+            .with(site, SiteRecordReading::Record(record.clone().into()));
         Ok(())
     }
 
     /// Returns the error for a site whose record is no longer the one that a decision rests on.
-    pub(crate) fn overtaken(&self, site: SiteName) -> Error {
+    pub(crate) fn overtaken(&self, site: ConfiguredSite) -> Error {
         let address = &self.sites.pair.addresses[site];
         Error::transient(format!(
             "another command has just changed the role of {address}; try again"
@@ -163,7 +163,7 @@ impl ClusterView {
 impl ClusterSites {
     /// Says that a command of `owner` is about to claim the pipelines that write to `site`. The
     /// process that loses them then stands by, and does not exit.
-    pub(crate) async fn borrow(&self, site: SiteName, owner: &OwnerId) -> Result<()> {
+    pub(crate) async fn borrow(&self, site: ConfiguredSite, owner: &OwnerId) -> Result<()> {
         if self
             .pipeline_owner(site)
             .await?
@@ -173,21 +173,21 @@ impl ClusterSites {
         }
 
         let note = |control: &mut ControlRecord| {
-            control.lease = Some(ControlLease::renewed(control.lease.as_ref(), owner));
+            control.lease = Some(CaptureOwnerLease::renewed(control.lease.as_ref(), owner));
             Ok(())
         };
         ControlRecord::edit(self.control(site)?, note).await
     }
 
     /// Whether a command, and no other `run`, has taken the pipelines that write to `site`.
-    pub(crate) async fn is_borrowed(&self, site: SiteName) -> Result<bool> {
+    pub(crate) async fn is_borrowed(&self, site: ConfiguredSite) -> Result<bool> {
         let lease = ControlRecord::read(self.control(site)?).await?.lease;
         let owner = self.pipeline_owner(site).await?;
         Ok(lease.is_some_and(|lease| owner.is_none_or(|owner| owner.0 == lease.owner)))
     }
 
     /// Returns who has last claimed the pipeline that writes to `site`.
-    pub(crate) async fn pipeline_owner(&self, site: SiteName) -> Result<Option<OwnerId>> {
+    pub(crate) async fn pipeline_owner(&self, site: ConfiguredSite) -> Result<Option<OwnerId>> {
         let backend = self.backend(site)?;
         let record = backend.endpoint.sink.inspect(&backend.pipelines[0]).await?;
         Ok(record.map(|record| record.owner))
@@ -197,10 +197,10 @@ impl ClusterSites {
     /// if it is `expired`. Returns the lease as it is then; `None` if the site is no primary.
     pub(crate) async fn renew_lease(
         &self,
-        site: SiteName,
+        site: ConfiguredSite,
         owner: &OwnerId,
-        expired: Option<&ControlLease>,
-    ) -> Result<Option<ControlLease>> {
+        expired: Option<&CaptureOwnerLease>,
+    ) -> Result<Option<CaptureOwnerLease>> {
         let renew = |control: &mut ControlRecord| {
             if !reading_in(control)?
                 .record()
@@ -211,7 +211,7 @@ impl ClusterSites {
 
             let current = control.lease.as_ref();
             if current.is_none_or(|lease| lease.owner == owner.0) || current == expired {
-                control.lease = Some(ControlLease::renewed(current, owner));
+                control.lease = Some(CaptureOwnerLease::renewed(current, owner));
             }
             Ok(control.lease.clone())
         };

@@ -9,31 +9,31 @@ use driftless_core::error::{Error, ErrorKind, Result};
 use driftless_core::failpoint;
 use driftless_core::live_cluster_guard::{CheckpointEdit, LiveClusterGuard};
 use driftless_core::model::{ChangeBatch, Checkpoint, PipelineId, PipelineRecord, UnixMicros};
-use driftless_core::source::{BoxedFuture, CaptureProfile, ChangeStream, Source};
+use driftless_core::source::{BoxedFuture, ChangeStream, PollingCaptureProfile, Source};
 use driftless_engine::pipeline::DestinationDemoter;
 use driftless_lifecycle::{
-    LifecycleCommand, ReplicationDirection, SiteName, SiteReading, TransitionAction,
+    ConfiguredSite, LifecycleCommand, ReplicationDirection, SiteRecordReading, TransitionAction,
     TransitionOverrides,
 };
-use driftless_teleport::live_cluster_guard::ClusterGuard;
+use driftless_teleport::live_cluster_guard::RunningClusterDetector;
 use driftless_teleport::test_cluster::TestClusterCheck;
 
 use crate::recovery::execute::PromotionReceipts;
-use crate::recovery::observe::{CommandFacts, own_record};
+use crate::recovery::observe::{CommandEvidence, own_record};
 use crate::recovery::sites::ClusterSites;
 
 /// Why a pipeline may write to its destination.
 #[derive(Clone)]
-pub(crate) enum WritePermit {
+pub(crate) enum DestinationWritePermit {
     /// The destination is this site, and must be the replica.
-    Replica(Arc<ClusterSites>, SiteName),
+    Replica(Arc<ClusterSites>, ConfiguredSite),
     /// It gets a past state, and must be no primary.
     NoPrimary(Box<SinkEndpoint>),
     /// The command has had its decision, or the destination can never be a primary.
     Granted,
 }
 
-impl WritePermit {
+impl DestinationWritePermit {
     /// Fails if the permit no longer holds. Asks the source only if the destination raises a doubt.
     pub(crate) async fn check(&self, pipeline: &PipelineId) -> Result<()> {
         let refusal = match self {
@@ -77,9 +77,9 @@ fn refused(error: Error, pipeline: &PipelineId) -> Error {
 /// Keeps a pipeline from writing to a primary, and from writing under running auth servers.
 pub(crate) struct DestinationGuard {
     pub pipeline: PipelineId,
-    pub permit: WritePermit,
+    pub permit: DestinationWritePermit,
     /// `None` if the operator lets driftless write under them.
-    pub servers: Option<ClusterGuard>,
+    pub servers: Option<RunningClusterDetector>,
     pub test_cluster: Option<TestClusterCheck>,
 }
 
@@ -126,14 +126,14 @@ impl LiveClusterGuard for DestinationGuard {
 pub(crate) struct ReplicaEnrollment {
     pub pipeline: PipelineId,
     pub sites: Arc<ClusterSites>,
-    pub to: SiteName,
+    pub to: ConfiguredSite,
     pub overwrites_primary: bool,
 }
 
 impl DestinationDemoter for ReplicaEnrollment {
     fn demote(&self, resumes: bool) -> BoxedFuture<'_, ()> {
         Box::pin(async move {
-            // The journal may have changes of a source that is lost. `PrimarySource` guards the rest.
+            // The journal may have changes of a source that is lost. `PrimaryOnlySource` guards the rest.
             if resumes {
                 return Ok(());
             }
@@ -143,11 +143,11 @@ impl DestinationDemoter for ReplicaEnrollment {
                 overwrite_live_cluster: self.overwrites_primary,
                 ..TransitionOverrides::default()
             };
-            let facts = CommandFacts {
+            let facts = CommandEvidence {
                 overrides,
-                ..CommandFacts::default()
+                ..CommandEvidence::default()
             };
-            let mut view = self.sites.observe_only(&SiteName::BOTH).await;
+            let mut view = self.sites.observe_only(&ConfiguredSite::BOTH).await;
             let actions = view
                 .decide_with(LifecycleCommand::Copy(self.to), facts)
                 .await;
@@ -161,20 +161,20 @@ impl DestinationDemoter for ReplicaEnrollment {
 
 /// A source whose stream opens only while it is the primary of the pipeline's timeline. It may have
 /// been silent when the direction was chosen, and know better.
-pub(crate) struct PrimarySource {
+pub(crate) struct PrimaryOnlySource {
     pub source: Arc<dyn Source>,
     pub sites: Arc<ClusterSites>,
     pub direction: ReplicationDirection,
 }
 
-impl PrimarySource {
+impl PrimaryOnlySource {
     async fn confirm(&self) -> Result<()> {
         let site = self.direction.source;
         let view = self.sites.observe_only(&[site]).await;
         match view.topology.reading(site) {
-            SiteReading::Record(_) => {}
-            SiteReading::Unreachable => view.require_answer(site)?,
-            SiteReading::Absent | SiteReading::Unreadable => return Ok(()),
+            SiteRecordReading::Record(_) => {}
+            SiteRecordReading::Unreachable => view.require_answer(site)?,
+            SiteRecordReading::Absent | SiteRecordReading::Unreadable => return Ok(()),
         }
 
         let is_primary =
@@ -190,7 +190,7 @@ impl PrimarySource {
     }
 }
 
-impl Source for PrimarySource {
+impl Source for PrimaryOnlySource {
     fn tail<'a>(
         &'a self,
         from: &'a Checkpoint,
@@ -248,7 +248,7 @@ impl Source for PrimarySource {
         self.source.reconnections()
     }
 
-    fn feed(&self) -> Option<CaptureProfile> {
+    fn feed(&self) -> Option<PollingCaptureProfile> {
         self.source.feed()
     }
 }

@@ -4,17 +4,17 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use driftless_backup::LogEntryManifest;
+use driftless_backup::BackupEntryManifest;
 use driftless_core::control_record::{self, ControlRecord};
 use driftless_core::endpoint::SinkEndpoint;
 use driftless_core::error::{Error, ErrorKind, Result};
 use driftless_core::model::{BrakeHold, DetectedDamage, OwnerId};
 use driftless_core::page_reader::any_row;
 use driftless_lifecycle::{
-    AdvisedCommand, BySite, ClusterObservation, ClusterTopology, LifecycleCommand, PrimaryClaim,
-    Refusal, ReplicationDirection, SiteContent, SiteName, SiteReading, SiteRecord, SiteRole,
-    TimelineId, TopologyCertainty, TransitionAction, TransitionEvidence, TransitionOverrides,
-    decide, resolve,
+    AdvisedCommand, BySite, ClusterObservation, ClusterTopology, ConfiguredSite, LifecycleCommand,
+    PrimaryClaim, Refusal, ReplicationDirection, SiteDataCondition, SiteRecord, SiteRecordReading,
+    SiteRole, TimelineId, TopologyCertainty, TransitionAction, TransitionEvidence,
+    TransitionOverrides, decide, resolve,
 };
 use driftless_teleport::cluster_summary::read_authorities;
 use jiff::Timestamp;
@@ -31,23 +31,23 @@ use crate::state_dir::TopologyCache;
 pub(crate) struct ClusterView {
     pub sites: ClusterSites,
     pub topology: ClusterTopology,
-    answers: BySite<SiteAnswer>,
+    answers: BySite<SiteQueryResult>,
     /// The timelines of the cache from which the topology was resolved.
     recalled: Vec<TimelineId>,
-    backup: BackupAnswer,
+    backup: BackupQueryResult,
 }
 
 #[derive(Clone)]
-enum BackupAnswer {
-    Newest(Box<LogEntryManifest>),
+enum BackupQueryResult {
+    Newest(Box<BackupEntryManifest>),
     /// It was not asked, is empty, or has failed.
     Nothing,
     /// It may have answered later.
     Late,
 }
 
-impl BackupAnswer {
-    fn entry(&self) -> Option<&LogEntryManifest> {
+impl BackupQueryResult {
+    fn entry(&self) -> Option<&BackupEntryManifest> {
         match self {
             Self::Newest(entry) => Some(entry),
             Self::Nothing | Self::Late => None,
@@ -56,8 +56,8 @@ impl BackupAnswer {
 }
 
 #[derive(Clone)]
-struct SiteAnswer {
-    reading: SiteReading,
+struct SiteQueryResult {
+    reading: SiteRecordReading,
     receipts: BTreeMap<String, Value>,
     /// Whether it has the hold of a rewind.
     is_rewinding: bool,
@@ -68,7 +68,7 @@ struct SiteAnswer {
 
 /// What only a command knows, of all that a decision needs.
 #[derive(Clone, Default)]
-pub(crate) struct CommandFacts {
+pub(crate) struct CommandEvidence {
     pub overrides: TransitionOverrides,
     /// See [`TransitionEvidence::hold`].
     pub hold: Option<BrakeHold>,
@@ -80,9 +80,9 @@ pub(crate) struct CommandFacts {
     pub cluster: Option<Uuid>,
 }
 
-impl SiteAnswer {
+impl SiteQueryResult {
     const UNASKED: Self = Self {
-        reading: SiteReading::Unreachable,
+        reading: SiteRecordReading::Unreachable,
         receipts: BTreeMap::new(),
         is_rewinding: false,
         lease_holder: None,
@@ -94,9 +94,9 @@ impl SiteAnswer {
             || error.code() == Some(control_record::STANDBY);
         Self {
             reading: if is_final {
-                SiteReading::Unreadable
+                SiteRecordReading::Unreadable
             } else {
-                SiteReading::Unreachable
+                SiteRecordReading::Unreachable
             },
             failure: Some((error.kind(), error.to_string())),
             ..Self::UNASKED
@@ -104,12 +104,12 @@ impl SiteAnswer {
     }
 }
 
-async fn read(endpoint: &SinkEndpoint) -> Result<SiteAnswer> {
+async fn read(endpoint: &SinkEndpoint) -> Result<SiteQueryResult> {
     let control = match &endpoint.control {
         Some(store) => ControlRecord::read(&**store).await?,
         None => ControlRecord::default(),
     };
-    Ok(SiteAnswer {
+    Ok(SiteQueryResult {
         reading: reading_in(&control)?,
         receipts: control.receipts,
         lease_holder: control.lease.map(|lease| OwnerId(lease.owner)),
@@ -122,8 +122,8 @@ async fn read(endpoint: &SinkEndpoint) -> Result<SiteAnswer> {
 }
 
 /// Returns what `control` says about its site.
-pub(super) fn reading_in(control: &ControlRecord) -> Result<SiteReading> {
-    SiteRecord::of(control).map(SiteReading::from)
+pub(super) fn reading_in(control: &ControlRecord) -> Result<SiteRecordReading> {
+    SiteRecord::of(control).map(SiteRecordReading::from)
 }
 
 /// Returns the record of a backend that need not be a site of this file.
@@ -141,8 +141,8 @@ impl ClusterSites {
     pub(crate) async fn observe_within(&self, backup_limit: Duration) -> ClusterView {
         let limit = self.timing.limits.answer;
         let (src, dst, backup) = tokio::join!(
-            self.ask_within(SiteName::Src, limit),
-            self.ask_within(SiteName::Dst, limit),
+            self.ask_within(ConfiguredSite::Src, limit),
+            self.ask_within(ConfiguredSite::Dst, limit),
             self.ask_backup(backup_limit)
         );
         self.view(BySite { src, dst }, backup)
@@ -163,7 +163,7 @@ impl ClusterSites {
     pub(crate) async fn observe_briefly(&self) -> ClusterView {
         let source = self.cached_direction().source;
         let mut asking = Box::pin(self.ask_within(source.other(), self.timing.limits.answer));
-        let confirmed = |answer: SiteAnswer| {
+        let confirmed = |answer: SiteQueryResult| {
             let view = self.view_of_one(source.other(), answer);
             let is_confirmed = view.topology.reading(source.other()).is_answer()
                 && view.topology.primary().is_some()
@@ -186,16 +186,16 @@ impl ClusterSites {
     }
 
     /// Asks the sites `asked`, and waits as long as their backends do.
-    pub(crate) async fn observe_only(&self, asked: &[SiteName]) -> ClusterView {
+    pub(crate) async fn observe_only(&self, asked: &[ConfiguredSite]) -> ClusterView {
         let ask = |site| async move {
             if asked.contains(&site) {
                 self.ask(site).await
             } else {
-                SiteAnswer::UNASKED
+                SiteQueryResult::UNASKED
             }
         };
-        let (src, dst) = tokio::join!(ask(SiteName::Src), ask(SiteName::Dst));
-        self.view(BySite { src, dst }, BackupAnswer::Nothing)
+        let (src, dst) = tokio::join!(ask(ConfiguredSite::Src), ask(ConfiguredSite::Dst));
+        self.view(BySite { src, dst }, BackupQueryResult::Nothing)
     }
 
     /// Returns the direction that this machine has last seen.
@@ -226,52 +226,52 @@ impl ClusterSites {
     /// Two files without a `name` share a folder, and have no site in common.
     fn cache(&self) -> Option<TopologyCache> {
         let is_ours = |cache: &TopologyCache| {
-            SiteName::BOTH
+            ConfiguredSite::BOTH
                 .iter()
                 .any(|site| self.pair.contains(&cache.pair.addresses[*site]))
         };
         self.state_dir.state().topology.filter(is_ours)
     }
 
-    async fn ask(&self, site: SiteName) -> SiteAnswer {
+    async fn ask(&self, site: ConfiguredSite) -> SiteQueryResult {
         let answer = async { read(&self.backend(site)?.endpoint).await };
         Box::pin(answer)
             .await
-            .unwrap_or_else(|error| SiteAnswer::of_error(&error))
+            .unwrap_or_else(|error| SiteQueryResult::of_error(&error))
     }
 
-    async fn ask_within(&self, site: SiteName, limit: Duration) -> SiteAnswer {
+    async fn ask_within(&self, site: ConfiguredSite, limit: Duration) -> SiteQueryResult {
         tokio::time::timeout(limit, self.ask(site))
             .await
-            .unwrap_or(SiteAnswer::UNASKED)
+            .unwrap_or(SiteQueryResult::UNASKED)
     }
 
     /// No command fails for a bucket.
-    async fn ask_backup(&self, limit: Duration) -> BackupAnswer {
+    async fn ask_backup(&self, limit: Duration) -> BackupQueryResult {
         let Some(Ok(repository)) = self.backup.as_ref().map(BackupConfig::open) else {
-            return BackupAnswer::Nothing;
+            return BackupQueryResult::Nothing;
         };
         match tokio::time::timeout(limit, Box::pin(repository.head())).await {
-            Ok(Ok(Some(newest))) => BackupAnswer::Newest(Box::new(newest)),
-            Ok(Ok(None) | Err(_)) => BackupAnswer::Nothing,
-            Err(_) => BackupAnswer::Late,
+            Ok(Ok(Some(newest))) => BackupQueryResult::Newest(Box::new(newest)),
+            Ok(Ok(None) | Err(_)) => BackupQueryResult::Nothing,
+            Err(_) => BackupQueryResult::Late,
         }
     }
 
-    fn view_of_one(&self, site: SiteName, answer: SiteAnswer) -> ClusterView {
-        let mut answers = BySite::from_fn(|_| SiteAnswer::UNASKED);
+    fn view_of_one(&self, site: ConfiguredSite, answer: SiteQueryResult) -> ClusterView {
+        let mut answers = BySite::from_fn(|_| SiteQueryResult::UNASKED);
         answers[site] = answer;
-        self.view(answers, BackupAnswer::Nothing)
+        self.view(answers, BackupQueryResult::Nothing)
     }
 
-    fn view(&self, answers: BySite<SiteAnswer>, backup: BackupAnswer) -> ClusterView {
+    fn view(&self, answers: BySite<SiteQueryResult>, backup: BackupQueryResult) -> ClusterView {
         let mut witnesses = self.cached_timelines();
         let recalled = witnesses.iter().map(|claim| claim.timeline.id()).collect();
         witnesses.extend(
             backup
                 .entry()
                 .into_iter()
-                .flat_map(LogEntryManifest::claims)
+                .flat_map(BackupEntryManifest::claims)
                 .cloned(),
         );
 
@@ -293,14 +293,14 @@ impl ClusterSites {
 
 impl ClusterView {
     /// Asks `site` again, and waits as long as its backend does.
-    pub(crate) async fn refresh(&mut self, site: SiteName) {
+    pub(crate) async fn refresh(&mut self, site: ConfiguredSite) {
         self.answers[site] = self.sites.ask(site).await;
         self.topology = self.topology.with(site, self.answers[site].reading.clone());
     }
 
     /// The same, only if it was too slow before. For a site without which a command cannot work.
-    pub(crate) async fn insist_on(&mut self, site: SiteName) {
-        if *self.topology.reading(site) == SiteReading::Unreachable
+    pub(crate) async fn insist_on(&mut self, site: ConfiguredSite) {
+        if *self.topology.reading(site) == SiteRecordReading::Unreachable
             && self.answers[site].failure.is_none()
         {
             self.refresh(site).await;
@@ -311,7 +311,7 @@ impl ClusterView {
     ///
     /// # Errors
     /// If only an operator can say which site that is.
-    pub(crate) async fn replica_site(&mut self) -> Result<SiteName> {
+    pub(crate) async fn replica_site(&mut self) -> Result<ConfiguredSite> {
         self.insist_on(self.direction().source.other()).await;
         if self.topology.certainty() == TopologyCertainty::SplitBrain {
             return Err(self.error(&Refusal::SplitBrain));
@@ -331,7 +331,7 @@ impl ClusterView {
     }
 
     /// Fails with the error of `site`, if it has not answered.
-    pub(crate) fn require_answer(&self, site: SiteName) -> Result<()> {
+    pub(crate) fn require_answer(&self, site: ConfiguredSite) -> Result<()> {
         match self.topology.reading(site).is_answer() {
             true => Ok(()),
             false => Err(self.error(&Refusal::Unreachable(site))),
@@ -339,7 +339,7 @@ impl ClusterView {
     }
 
     /// The same for a site that is to be promoted. If that is the only one with the newest state, names the ways on.
-    pub(crate) fn require_answer_to_promote(&self, site: SiteName) -> Result<()> {
+    pub(crate) fn require_answer_to_promote(&self, site: ConfiguredSite) -> Result<()> {
         let other = site.other();
         let is_alone = self.topology.is_promoted(site)
             && self.topology.reading(other).is_answer()
@@ -375,11 +375,11 @@ impl ClusterView {
 
     /// Whether the backup has neither answered nor failed in time.
     pub(crate) fn is_backup_late(&self) -> bool {
-        matches!(self.backup, BackupAnswer::Late)
+        matches!(self.backup, BackupQueryResult::Late)
     }
 
     /// Returns the backup's newest entry, if that is of the current timeline.
-    pub(crate) fn current_backup(&self) -> Option<&LogEntryManifest> {
+    pub(crate) fn current_backup(&self) -> Option<&BackupEntryManifest> {
         let newest = self.backup.entry()?;
         (newest.timeline() == self.topology.timeline().id()).then_some(newest)
     }
@@ -427,8 +427,8 @@ impl ClusterView {
     }
 
     /// Says so if `site` is taken for the primary without the word of the other site.
-    pub(crate) fn warn_if_unconfirmed(&self, site: SiteName) {
-        if *self.topology.reading(site.other()) == SiteReading::Unreachable {
+    pub(crate) fn warn_if_unconfirmed(&self, site: ConfiguredSite) {
+        if *self.topology.reading(site.other()) == SiteRecordReading::Unreachable {
             let other = &self.sites.pair.addresses[site.other()];
             tracing::warn!(
                 "unconfirmed: {other} does not answer, and nothing else knows of a later promotion there"
@@ -437,7 +437,7 @@ impl ClusterView {
     }
 
     /// Returns what the promotion of `site` has printed about a pipeline.
-    pub(crate) fn receipt(&self, site: SiteName, pipeline: &str) -> Option<&Value> {
+    pub(crate) fn receipt(&self, site: ConfiguredSite, pipeline: &str) -> Option<&Value> {
         self.topology
             .role(site)
             .and(self.answers[site].receipts.get(pipeline))
@@ -445,7 +445,7 @@ impl ClusterView {
 
     /// Returns the actions of a command that knows nothing else.
     pub(crate) async fn decide(&self, command: LifecycleCommand) -> Result<Vec<TransitionAction>> {
-        self.decide_with(command, CommandFacts::default()).await
+        self.decide_with(command, CommandEvidence::default()).await
     }
 
     /// Returns the actions of `command`.
@@ -455,7 +455,7 @@ impl ClusterView {
     pub(crate) async fn decide_with(
         &self,
         command: LifecycleCommand,
-        facts: CommandFacts,
+        facts: CommandEvidence,
     ) -> Result<Vec<TransitionAction>> {
         self.verdict(command, facts)
             .await?
@@ -469,10 +469,10 @@ impl ClusterView {
     pub(crate) async fn verdict(
         &self,
         command: LifecycleCommand,
-        facts: CommandFacts,
+        facts: CommandEvidence,
     ) -> Result<Result<Vec<TransitionAction>, Refusal>> {
         let mut content = BySite::default();
-        for site in SiteName::BOTH {
+        for site in ConfiguredSite::BOTH {
             if self.depends_on_content(command, site) {
                 let read = Box::pin(self.content(site)).await;
                 let is_needed = command != LifecycleCommand::Run && self.topology.is_promoted(site);
@@ -557,11 +557,11 @@ impl ClusterView {
         }
     }
 
-    fn has_primary_record(&self, site: SiteName) -> bool {
+    fn has_primary_record(&self, site: ConfiguredSite) -> bool {
         matches!(self.topology.role(site), Some(SiteRole::Primary { .. }))
     }
 
-    fn depends_on_content(&self, command: LifecycleCommand, site: SiteName) -> bool {
+    fn depends_on_content(&self, command: LifecycleCommand, site: ConfiguredSite) -> bool {
         let reading = self.topology.reading(site);
         let is_primary = self.topology.primary() == Some(site) && reading.is_answer();
 
@@ -569,7 +569,7 @@ impl ClusterView {
             LifecycleCommand::Promote { to, .. } | LifecycleCommand::Restore { to, .. }
                 if to != site =>
             {
-                site == SiteName::Dst && *reading == SiteReading::Absent
+                site == ConfiguredSite::Dst && *reading == SiteRecordReading::Absent
             }
             LifecycleCommand::Gate(asked) => is_primary && asked == site,
             LifecycleCommand::Promote { .. } | LifecycleCommand::Failback => {
@@ -585,13 +585,13 @@ impl ClusterView {
         }
     }
 
-    async fn content(&self, site: SiteName) -> Result<SiteContent> {
+    async fn content(&self, site: ConfiguredSite) -> Result<SiteDataCondition> {
         let backend = self.sites.backend(site)?;
         let store = &*backend.endpoint.store;
 
         let is_intact = match &backend.codec {
             // An application may empty its own tables.
-            None if self.has_primary_record(site) => return Ok(SiteContent::Unknown),
+            None if self.has_primary_record(site) => return Ok(SiteDataCondition::Unknown),
             None => any_row(store, |_| Ok(true)).await?,
             // A dump has brought back a rewind that was under way.
             Some(_) if self.answers[site].is_rewinding && !self.has_primary_record(site) => false,
@@ -609,9 +609,9 @@ impl ClusterView {
             }
         };
         Ok(if is_intact {
-            SiteContent::Intact
+            SiteDataCondition::Intact
         } else {
-            SiteContent::Lost
+            SiteDataCondition::Lost
         })
     }
 }

@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
-use driftless_core::control_record::ControlStore;
+use driftless_core::control_record::ControlRecordStore;
 use driftless_core::convert::ItemCodec;
 use driftless_core::endpoint::SinkEndpoint;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{DataLayout, PipelineId, TopicPartition};
 use driftless_core::timing::TimingSettings;
-use driftless_lifecycle::{BySite, SiteName, SitePair};
+use driftless_lifecycle::{BySite, ConfiguredSite, SitePair};
 
 use crate::config::{BackupConfig, Config, PipelineConfig};
 use crate::registry::codec;
@@ -107,7 +107,7 @@ impl ClusterSites {
         config: &Config,
         pipeline: &PipelineConfig,
         pair: SitePair,
-        site: SiteName,
+        site: ConfiguredSite,
     ) -> Result<Self> {
         let mut backends = BySite::default();
         backends[site] = Some(SiteBackend {
@@ -141,7 +141,7 @@ impl ClusterSites {
     }
 
     /// Returns the addresses that the file names, that of `first` first.
-    pub(crate) fn addresses(&self, first: SiteName) -> Vec<String> {
+    pub(crate) fn addresses(&self, first: ConfiguredSite) -> Vec<String> {
         let named = [first, first.other()]
             .into_iter()
             .filter(|site| self.backends[*site].is_some());
@@ -150,7 +150,7 @@ impl ClusterSites {
             .collect()
     }
 
-    pub(crate) fn backend(&self, site: SiteName) -> Result<&SiteBackend> {
+    pub(crate) fn backend(&self, site: ConfiguredSite) -> Result<&SiteBackend> {
         self.backends[site].as_ref().ok_or_else(|| {
             Error::config(format!(
                 "this file does not name the first backend of {}; correct `src`, or add the pipeline that fills its topic",
@@ -163,7 +163,7 @@ impl ClusterSites {
     ///
     /// # Errors
     /// Config, if its backend has none.
-    pub(crate) fn control(&self, site: SiteName) -> Result<&dyn ControlStore> {
+    pub(crate) fn control(&self, site: ConfiguredSite) -> Result<&dyn ControlRecordStore> {
         let endpoint = &self.backend(site)?.endpoint;
         let none = || Error::config(format!("{} cannot record a promotion", endpoint.place));
         endpoint.control.as_deref().ok_or_else(none)

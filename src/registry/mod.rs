@@ -12,11 +12,11 @@ mod tests;
 use std::sync::Arc;
 
 use driftless_core::convert::{AuditEventCodec, ItemCodec, ItemSizeLimit, RowConverter};
-use driftless_core::damage_policy::{DamagePolicy, RawPolicy};
+use driftless_core::damage_policy::{DamagePolicy, RawDamagePolicy};
 use driftless_core::endpoint::{BackendRegistration, EndpointSettings};
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{Checkpoint, DataLayout};
-use driftless_teleport::damage_policy::ClusterPolicy;
+use driftless_teleport::damage_policy::ClusterDamagePolicy;
 use driftless_teleport::item_converter::ItemConverter;
 
 /// The backends of this build, in the order in which messages name them.
@@ -131,11 +131,11 @@ pub(crate) fn damage_policy(
 ) -> Result<Arc<dyn DamagePolicy>> {
     let backend = source.registration();
     Ok(match source.layout() {
-        DataLayout::Cluster => Arc::new(ClusterPolicy::new(
+        DataLayout::Cluster => Arc::new(ClusterDamagePolicy::new(
             [codec(source)?, codec(source)?],
             more_kinds.to_vec(),
         )),
-        DataLayout::Raw => Arc::new(RawPolicy(converter(
+        DataLayout::Raw => Arc::new(RawDamagePolicy(converter(
             backend,
             backend,
             DataLayout::Raw,

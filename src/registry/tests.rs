@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use driftless_core::convert::{ConversionResult, ItemSizeLimit, RowConverter, UnstorableReason};
+use driftless_core::convert::{ItemSizeLimit, RowConversionResult, RowConverter, UnstorableReason};
 use driftless_core::endpoint::BackendRegistration;
 use driftless_core::model::{
     BackendItem, BackendName, ChangeOp, DataLayout, RowChange, SourceTable, UnixMicros,
@@ -115,9 +115,9 @@ fn stored(backend: BackendName, key: &str, item: &BackendItem) -> Stored {
 fn carried(converter: &dyn RowConverter, from: &Stored, sink: BackendName) -> Stored {
     let mut out = Vec::new();
     let body = match converter.translate(from.row(), T, &mut out).unwrap() {
-        ConversionResult::AsIs => from.body.clone(),
-        ConversionResult::Body => out,
-        ConversionResult::Delete | ConversionResult::LeaveOut(_) => {
+        RowConversionResult::AsIs => from.body.clone(),
+        RowConversionResult::Body => out,
+        RowConversionResult::Delete | RowConversionResult::LeaveOut(_) => {
             panic!("the sink must accept the row")
         }
     };
@@ -286,7 +286,7 @@ fn raw_etcd_rows_are_copied_unchanged_until_they_expire() {
     };
     assert_eq!(
         (verdict(at - 1), verdict(at)),
-        (ConversionResult::AsIs, ConversionResult::Delete)
+        (RowConversionResult::AsIs, RowConversionResult::Delete)
     );
     assert!(converter.expired(row.row(), true, at).unwrap());
     assert!(converter.same(row.row(), row.row()).unwrap());
@@ -397,8 +397,12 @@ fn expired_row_becomes_a_delete() {
                 .translate(row.row(), now, &mut Vec::new())
                 .unwrap()
         };
-        assert_ne!(verdict(at - 1), ConversionResult::Delete, "{from} to {to}");
-        assert_eq!(verdict(at), ConversionResult::Delete, "{from} to {to}");
+        assert_ne!(
+            verdict(at - 1),
+            RowConversionResult::Delete,
+            "{from} to {to}"
+        );
+        assert_eq!(verdict(at), RowConversionResult::Delete, "{from} to {to}");
         assert!(converter.expired(row.row(), false, at).unwrap());
         let sink = stored(to, "/k", &item(b"v", Some(E), R));
         assert!(converter.expired(sink.row(), true, at).unwrap());
@@ -519,7 +523,7 @@ fn item_too_large_for_the_sink_counts_as_absent() {
             let why = converter.left_out(row.row()).unwrap();
             assert_eq!(
                 verdict,
-                why.map_or(ConversionResult::Body, ConversionResult::LeaveOut)
+                why.map_or(RowConversionResult::Body, RowConversionResult::LeaveOut)
             );
             assert_eq!(
                 converter.expired(row.row(), false, T).unwrap(),

@@ -27,7 +27,7 @@ pub(crate) fn judge(
     let has_leader = pipelines.iter().any(|(_, one)| !one.is_secondary);
     let all: Vec<_> = pipelines
         .iter()
-        .map(|(view, safeguards)| PipelineEvidence {
+        .map(|(view, safeguards)| PipelineVerdictInput {
             view,
             safeguards,
             is_secondary: safeguards.is_secondary && has_leader,
@@ -51,9 +51,9 @@ pub(crate) fn judge(
     }
 
     // The partitions of a topic are spread over processes, and each answers for its own.
-    let unseen = |one: &&PipelineEvidence<'_>| {
+    let unseen = |one: &&PipelineVerdictInput<'_>| {
         let mut siblings = all.iter().filter(|other| other.name() == one.name());
-        siblings.all(PipelineEvidence::is_elsewhere)
+        siblings.all(PipelineVerdictInput::is_elsewhere)
     };
     let elsewhere: Vec<_> = all.iter().filter(unseen).collect();
     let best = if elsewhere.is_empty() {
@@ -73,7 +73,7 @@ pub(crate) fn judge(
     let is_delegated = all
         .iter()
         .filter(|one| !one.is_secondary)
-        .all(PipelineEvidence::is_elsewhere)
+        .all(PipelineVerdictInput::is_elsewhere)
         && reasons
             .iter()
             .all(|reason| reason.kind == ConcernKind::NoReplica);
@@ -88,12 +88,12 @@ pub(crate) fn judge(
 }
 
 /// Returns the concerns of all pipelines. What has struck the cluster's state is not repeated for its events and recordings.
-fn concerns(all: &[PipelineEvidence<'_>]) -> Vec<ProtectionConcern> {
+fn concerns(all: &[PipelineVerdictInput<'_>]) -> Vec<ProtectionConcern> {
     let of = |is_secondary| {
         let pipelines = all
             .iter()
             .filter(move |one| one.is_secondary == is_secondary);
-        pipelines.flat_map(PipelineEvidence::concerns)
+        pipelines.flat_map(PipelineVerdictInput::concerns)
     };
     let is_shared = |kind| {
         matches!(
@@ -114,15 +114,15 @@ fn concerns(all: &[PipelineEvidence<'_>]) -> Vec<ProtectionConcern> {
 }
 
 /// Returns the oldest of the copies that a recovery needs, if all of them are there.
-fn oldest_copy(all: &[PipelineEvidence<'_>]) -> Option<RecoverableCopy> {
+fn oldest_copy(all: &[PipelineVerdictInput<'_>]) -> Option<RecoverableCopy> {
     let needed = all
         .iter()
         .filter(|one| !one.is_secondary && !one.has(&StatusReason::AssignedElsewhere));
-    let copies: Option<Vec<_>> = needed.map(PipelineEvidence::best_copy).collect();
+    let copies: Option<Vec<_>> = needed.map(PipelineVerdictInput::best_copy).collect();
     copies?.into_iter().min_by_key(|copy| copy.at)
 }
 
-struct PipelineEvidence<'a> {
+struct PipelineVerdictInput<'a> {
     view: &'a PipelineStatus,
     safeguards: &'a PipelineSafeguards,
     /// Not set if only secondary pipelines were chosen.
@@ -130,7 +130,7 @@ struct PipelineEvidence<'a> {
     now: Timestamp,
 }
 
-impl PipelineEvidence<'_> {
+impl PipelineVerdictInput<'_> {
     fn name(&self) -> &str {
         TopicPartition::pipeline(&self.view.name)
     }

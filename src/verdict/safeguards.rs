@@ -5,7 +5,7 @@ use std::time::Duration;
 use driftless_core::model::{BrakeHold, TopicPartition, commit_time};
 use jiff::Timestamp;
 
-use crate::config::{Config, DestinationSlot, PipelineConfig};
+use crate::config::{Config, DestinationSettingsField, PipelineConfig};
 use crate::pipeline::protection_overview;
 use crate::state_dir::{FailedDrill, StateDir};
 
@@ -40,7 +40,7 @@ pub(crate) enum DestinationRole {
 }
 
 impl DestinationRole {
-    pub(crate) fn of(pipeline: &PipelineConfig<impl DestinationSlot>) -> Self {
+    pub(crate) fn of(pipeline: &PipelineConfig<impl DestinationSettingsField>) -> Self {
         match pipeline.dst.settings() {
             None => Self::None,
             Some(dst) if dst.is_topic() => Self::Topic,
@@ -92,7 +92,7 @@ impl PipelineSafeguards {
 
     fn of_rows(
         written: &Config,
-        pipeline: &PipelineConfig<impl DestinationSlot>,
+        pipeline: &PipelineConfig<impl DestinationSettingsField>,
         name: &str,
     ) -> Self {
         let destination = DestinationRole::of(pipeline);

@@ -85,7 +85,7 @@ fn a_program_checks_copies_runs_verifies_and_promotes() {
     assert_eq!(state(), PipelineState::Promoted);
     assert!(matches!(
         runtime.block_on(replicator.gate()),
-        Ok(driftless::GateDecision::Open { .. })
+        Ok(driftless::StartupGateDecision::Open { .. })
     ));
     assert!(!running.is_finished());
     drop(stops);

@@ -28,7 +28,7 @@ pub type AccessKey = (SecretString, SecretString);
 /// Reads the configured key, or else the environment, the shared files and the machine, each time that it is asked. The
 /// SDK's providers read a file only once.
 #[derive(Debug)]
-pub(crate) struct ReloadingProvider {
+pub(crate) struct ReloadingCredentialProvider {
     pub keys: Option<AccessKey>,
     pub profile: Option<String>,
     /// For its region and its kind of addresses.
@@ -36,7 +36,7 @@ pub(crate) struct ReloadingProvider {
     pub http: SharedHttpClient,
 }
 
-impl ProvideCredentials for ReloadingProvider {
+impl ProvideCredentials for ReloadingCredentialProvider {
     fn provide_credentials<'a>(&'a self) -> future::ProvideCredentials<'a>
     where
         Self: 'a,

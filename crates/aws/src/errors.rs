@@ -106,7 +106,7 @@ pub fn describe_response<E: ProvideErrorMetadata, R: 'static>(error: &E, raw: &R
         // `User: arn:… is not authorized to perform: dynamodb:… on resource: arn:…`
         return message.to_owned();
     }
-    // Each call has its own error type, such as `…::query::QueryError`.
+    // Each call has its own error type, such as `…::query::ReplicationCommandError`.
     let call = type_name::<E>()
         .rsplit("::")
         .next()

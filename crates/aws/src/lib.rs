@@ -35,7 +35,7 @@ use driftless_core::error::{Error, Result, root_cause};
 use driftless_core::model::is_loopback;
 use serde_json::{Value, json};
 
-use self::credentials::ReloadingProvider;
+use self::credentials::ReloadingCredentialProvider;
 pub use self::credentials::{AccessKey, CredentialCache};
 use self::errors::of_credentials;
 
@@ -60,7 +60,7 @@ pub struct AwsSettings {
 
 /// What the clients of one side share.
 #[derive(Clone)]
-pub struct AwsSession {
+pub struct SharedAwsConfig {
     /// The configuration of the SDK's clients.
     pub config: SdkConfig,
     /// The region that requests go to.
@@ -71,7 +71,7 @@ pub struct AwsSession {
     pub ca_bundle: Option<Vec<u8>>,
 }
 
-impl AwsSession {
+impl SharedAwsConfig {
     /// Returns the same with an HTTP client that has no connection yet.
     ///
     /// # Errors
@@ -180,7 +180,7 @@ fn setting(found: &SdkConfig, service: &str, variable: &str, key: &str) -> Resul
 ///
 /// # Errors
 /// Config if no region is found. Refused if no credentials are found. Transient if their provider does not answer.
-pub async fn find(account: &AwsSettings) -> Result<AwsSession> {
+pub async fn find(account: &AwsSettings) -> Result<SharedAwsConfig> {
     let mut loader = aws_config::defaults(BehaviorVersion::v2026_01_12())
         .identity_cache(IdentityCache::no_cache());
     if let Some(region) = region(account).await? {
@@ -212,7 +212,7 @@ pub async fn find(account: &AwsSettings) -> Result<AwsSession> {
             .credentials_provider(provider)
             .build()
     };
-    let mut provider = SharedCredentialsProvider::new(ReloadingProvider {
+    let mut provider = SharedCredentialsProvider::new(ReloadingCredentialProvider {
         keys: account.keys.clone(),
         profile: account.profile.clone(),
         found: found.clone(),
@@ -228,7 +228,7 @@ pub async fn find(account: &AwsSettings) -> Result<AwsSession> {
 
     let credentials = Arc::new(CredentialCache::new(provider));
     let cached = Arc::clone(&credentials) as Arc<dyn ProvideCredentials>;
-    let session = AwsSession {
+    let session = SharedAwsConfig {
         config: with_credentials(cached.into()),
         region,
         credentials,
@@ -283,7 +283,7 @@ async fn region(account: &AwsSettings) -> Result<Option<Region>> {
 }
 
 /// Loads the credentials once, and fails if there are none.
-async fn load_credentials(session: &AwsSession, account: &AwsSettings) -> Result<Credentials> {
+async fn load_credentials(session: &SharedAwsConfig, account: &AwsSettings) -> Result<Credentials> {
     let attempt = format!("find credentials for {}", account.resource);
     let profile = account
         .profile
@@ -423,7 +423,7 @@ mod tests {
             );
             return;
         };
-        let fresh = ReloadingProvider {
+        let fresh = ReloadingCredentialProvider {
             keys: None,
             profile: Some("p".into()),
             found: SdkConfig::builder().build(),

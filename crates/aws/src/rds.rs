@@ -12,7 +12,7 @@ use driftless_core::error::{Error, Result};
 use driftless_core::yaml::SecretString;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
-use crate::AwsSession;
+use crate::SharedAwsConfig;
 use crate::errors::of_credentials;
 
 /// The characters that a signed query must escape.
@@ -31,7 +31,7 @@ pub fn region_of(host: &str) -> Option<&str> {
 ///
 /// # Errors
 /// If the session has no credentials any more.
-pub async fn token(session: &AwsSession, address: &str, user: &str) -> Result<SecretString> {
+pub async fn token(session: &SharedAwsConfig, address: &str, user: &str) -> Result<SecretString> {
     const ATTEMPT: &str = "sign a token for RDS";
     let unsigned = || Error::config(format!("cannot {ATTEMPT}: check the host name"));
 

@@ -15,17 +15,20 @@ use driftless_core::page_reader::{PageReader, each_row};
 use driftless_core::store::RowStore;
 use driftless_journal::pitr::EmptyStore;
 use driftless_journal::relay::blocking;
-use driftless_journal::{JournalDisk, JournalKeyring, JournalNote, JournalReader, ReadOutcome};
+use driftless_journal::{
+    JournalDisk, JournalEventRecord, JournalKeyring, JournalReadOutcome, JournalReader,
+};
 use futures_util::TryStreamExt as _;
 use jiff::Timestamp;
 
 use crate::encryption::BackupKeyring;
 use crate::format::{
-    BackupOrigin, LogEntryManifest, OBJECT_BYTES, ReplayStart, ShipperResumeState, entry_name,
+    BackupEntryManifest, BackupOriginPipeline, OBJECT_BYTES, ShipperResumeState,
+    SnapshotReplayStart, entry_name,
 };
 use crate::inspect::BackupVerifyReport;
 use crate::json_lines::{BackupLineDecoder, BackupLineEncoder};
-use crate::repository::{BackupRepository, LogObject, unusable};
+use crate::repository::{BackupLogObject, BackupRepository, unusable};
 use crate::uploader::BackupUploader;
 
 const WEEK_SECONDS: i64 = 7 * 86_400;
@@ -33,16 +36,16 @@ const WEEK_SECONDS: i64 = 7 * 86_400;
 const LANDMARK_EVERY: u64 = 1_000;
 
 /// Ships the events of one audit log. Drop it after an error: a new one continues where the bucket says.
-pub struct EventShipper {
+pub struct AuditEventShipper {
     uploader: BackupUploader,
     events: Arc<dyn AuditEventCodec>,
     /// The next entry.
-    entry: LogEntryManifest,
+    entry: BackupEntryManifest,
     /// Set while the series has every event before its place.
     reader: Option<JournalReader>,
 }
 
-impl EventShipper {
+impl AuditEventShipper {
     /// Continues the last series of a member, unless that has a hole or is for other recipients. With `is_suspect`,
     /// also checks the hash of each entry.
     ///
@@ -50,7 +53,7 @@ impl EventShipper {
     /// Config, if the backup is for other keys. Those of the bucket.
     pub async fn connect(
         repository: BackupRepository,
-        origin: BackupOrigin,
+        origin: BackupOriginPipeline,
         events: Arc<dyn AuditEventCodec>,
         is_suspect: bool,
     ) -> Result<Self> {
@@ -74,7 +77,7 @@ impl EventShipper {
                     .damage
                     .is_empty())
         {
-            entry = LogEntryManifest {
+            entry = BackupEntryManifest {
                 index: last.index + 1,
                 ..last
             };
@@ -207,7 +210,7 @@ impl EventShipper {
         let number = self.uploader.next_number();
         // A new recipient finds its first entry by it, too.
         if self.entry.index.is_multiple_of(LANDMARK_EVERY) {
-            let start = ReplayStart {
+            let start = SnapshotReplayStart {
                 number,
                 index: self.entry.index,
                 offset: 0,
@@ -233,13 +236,14 @@ fn read_frames(reader: &mut JournalReader, through: u64) -> Option<Vec<ChangeBat
         };
         let mut batch = ChangeBatch::unpooled();
         match reader.next(&mut batch, OBJECT_BYTES, last).ok()? {
-            ReadOutcome::Run if !batch.is_empty() => {
+            JournalReadOutcome::Run if !batch.is_empty() => {
                 bytes += batch.bytes();
                 changes.push(batch);
             }
-            ReadOutcome::Note(JournalNote::Gap { .. }) => return None,
-            ReadOutcome::End | ReadOutcome::Torn(_) => return Some(changes),
-            ReadOutcome::Run | ReadOutcome::Page(_) | ReadOutcome::Note(_) => {}
+            JournalReadOutcome::Note(JournalEventRecord::Gap { .. }) => return None,
+            JournalReadOutcome::End | JournalReadOutcome::Torn(_) => return Some(changes),
+            JournalReadOutcome::Run | JournalReadOutcome::Page(_) | JournalReadOutcome::Note(_) => {
+            }
         }
     }
 }
@@ -272,9 +276,9 @@ fn count(weeks: &mut BTreeMap<u8, u32>, event: Option<(u8, u32)>) {
 }
 
 /// Reads the events of a member in their order.
-pub struct EventReader<'r> {
+pub struct AuditBackupReader<'r> {
     repository: &'r BackupRepository,
-    log: futures_util::stream::BoxStream<'r, Result<LogObject>>,
+    log: futures_util::stream::BoxStream<'r, Result<BackupLogObject>>,
     /// The number and the hash of the last entry that was read.
     last: Option<(u64, String)>,
     /// Damage before a series that began by this time is only a warning.
@@ -282,12 +286,12 @@ pub struct EventReader<'r> {
     report: BackupVerifyReport,
 }
 
-impl EventReader<'_> {
+impl AuditBackupReader<'_> {
     /// Returns the backend and the rows of the next undamaged entry. Without an identity, it has no rows.
     ///
     /// # Errors
     /// Those of the bucket.
-    pub async fn next(&mut self) -> Result<Option<(BackupOrigin, Vec<ChangeBatch>)>> {
+    pub async fn next(&mut self) -> Result<Option<(BackupOriginPipeline, Vec<ChangeBatch>)>> {
         while let Some(logged) = self.log.try_next().await? {
             let BackupVerifyReport {
                 damage,
@@ -296,16 +300,16 @@ impl EventReader<'_> {
                 ..
             } = &mut self.report;
             let (entry, header, hash) = match logged {
-                LogObject::Entry(entry, header, Some(hash)) => (entry, header, hash),
-                LogObject::Entry(_, header, None) => {
+                BackupLogObject::Entry(entry, header, Some(hash)) => (entry, header, hash),
+                BackupLogObject::Entry(_, header, None) => {
                     damage.push(format!("{} is damaged", header.object.name));
                     continue;
                 }
-                LogObject::Unreadable(object) => {
+                BackupLogObject::Unreadable(object) => {
                     damage.push(unusable(&object));
                     continue;
                 }
-                LogObject::Foreign(what) => {
+                BackupLogObject::Foreign(what) => {
                     warnings.push(what);
                     continue;
                 }
@@ -344,8 +348,8 @@ impl EventReader<'_> {
 
 impl BackupRepository {
     /// Opens a member that holds audit events.
-    pub fn events(&self) -> EventReader<'_> {
-        EventReader {
+    pub fn events(&self) -> AuditBackupReader<'_> {
+        AuditBackupReader {
             repository: self,
             log: self.entries(None, self.log("")),
             last: None,
@@ -361,7 +365,7 @@ impl BackupRepository {
         &self,
         since: Option<Timestamp>,
     ) -> Result<BackupVerifyReport> {
-        let mut reader = EventReader {
+        let mut reader = AuditBackupReader {
             since,
             ..self.events()
         };

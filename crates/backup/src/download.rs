@@ -6,12 +6,12 @@ use std::sync::Arc;
 
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{
-    ChangeBatch, Checkpoint, PartitionId, Position, PositionStepping, UnixMicros,
+    ChangeBatch, Checkpoint, PartitionId, Position, PositionDerivation, UnixMicros,
 };
 use driftless_journal::relay::{CapturePause, blocking};
 use driftless_journal::{
-    Compression, JournalDisk, JournalKey, JournalKeyring, JournalNote, JournalOptions,
-    JournalWriter, LocalDisk, SnapshotCoverage, TableDifferences,
+    Compression, JournalDisk, JournalEncryptionKey, JournalEventRecord, JournalKeyring,
+    JournalOptions, JournalWriter, LocalJournalDisk, SnapshotTableCoverage, TableDifferences,
 };
 use driftless_lifecycle::TimelineId;
 use driftless_objects::store::ListedObject;
@@ -19,27 +19,28 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use jiff::{SignedDuration, Timestamp};
 use tempfile::TempDir;
 
-use crate::download_plan::{BackupLogCatalog, DownloadPlan, RestoreWindow};
+use crate::download_plan::{BackupDownloadPlan, BackupLogCatalog, RestoreWindow};
 use crate::encryption::{BackupKeyring, hash};
 use crate::format::{
-    LogEntryManifest, SavedFile, SnapshotInfo, entry_name, entry_number, part_name, snapshot_of,
+    BackedUpFile, BackupEntryManifest, CompleteBackupSnapshot, entry_name, entry_number, part_name,
+    snapshot_of,
 };
 use crate::json_lines::BackupLineDecoder;
 use crate::repository::{
-    BackupRepository, LogObject, OBJECTS, ObjectHeader, SnapshotParts, before, unusable,
+    BackupLogObject, BackupObjectHeader, BackupRepository, OBJECTS, SnapshotParts, before, unusable,
 };
 
 /// LIMIT: how far beyond the window a reader looks for the entries of a slower writer.
 const MARGIN: SignedDuration = SignedDuration::from_mins(5);
 
-/// LIMIT: entries of one [`WindowFit::FirstPart`]: eleven busy hours. Each takes about 3 KiB of memory.
+/// LIMIT: entries of one [`RestoreWindowTolerance::FirstPart`]: eleven busy hours. Each takes about 3 KiB of memory.
 const PART_ENTRIES: usize = 4_000;
 /// LIMIT: bytes of entries that a search keeps. It reads the others again.
 const KEPT_BYTES: usize = 24 << 20;
 
 /// How a download may differ from its window.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum WindowFit {
+pub enum RestoreWindowTolerance {
     /// Not at all.
     Exact,
     /// A window from before the first snapshot begins there, and a moment between two series gets the earlier one.
@@ -59,7 +60,7 @@ pub struct DownloadedJournal {
     /// The time of its snapshot.
     pub earliest: Timestamp,
     /// The last entry in it.
-    pub last: LogEntryManifest,
+    pub last: BackupEntryManifest,
     /// The pauses of its capture.
     pub pauses: Vec<CapturePause>,
     /// Where it ends, if it has only the first part of its window.
@@ -69,7 +70,7 @@ pub struct DownloadedJournal {
     /// How the next snapshot's tables differ, if that one follows the window within minutes.
     pub next_tables: TableDifferences,
     /// The files as they were at the end of the window.
-    pub files: BTreeMap<PathBuf, SavedFile>,
+    pub files: BTreeMap<PathBuf, BackedUpFile>,
 }
 
 impl DownloadedJournal {
@@ -84,14 +85,14 @@ impl DownloadedJournal {
 pub(crate) struct BackupLogSearch<'r> {
     repository: &'r BackupRepository,
     window: RestoreWindow,
-    fit: WindowFit,
+    fit: RestoreWindowTolerance,
     cut: Option<Timestamp>,
     /// How many more bytes `headers` may keep.
     room: usize,
     pub(crate) id: String,
     pub(crate) parts: SnapshotParts,
     pub(crate) catalog: BackupLogCatalog,
-    headers: BTreeMap<u64, ObjectHeader>,
+    headers: BTreeMap<u64, BackupObjectHeader>,
     /// The hash of each entry, as it was read or as a later entry names it.
     hashes: BTreeMap<u64, String>,
     unreadable: Vec<ListedObject>,
@@ -113,7 +114,7 @@ impl<'r> BackupLogSearch<'r> {
         Ok(Self {
             repository,
             window,
-            fit: WindowFit::Exact,
+            fit: RestoreWindowTolerance::Exact,
             cut: None,
             room: KEPT_BYTES,
             id,
@@ -142,12 +143,12 @@ impl<'r> BackupLogSearch<'r> {
         );
         while let Some((number, second)) = hints.pop() {
             // Only an older snapshot helps with a damaged one, and with one that is still being written.
-            let is_settled = |(_, snapshot): (_, &SnapshotInfo)| {
+            let is_settled = |(_, snapshot): (_, &CompleteBackupSnapshot)| {
                 snapshot.start.number >= self.start
                     && !self.catalog.damaged_snapshots.contains(&snapshot.name)
             };
             let has_all = self.catalog.within(self.window).all(is_settled);
-            let may_go_further = |plan: &DownloadPlan<'_>| {
+            let may_go_further = |plan: &BackupDownloadPlan<'_>| {
                 let end = plan.last.end().unwrap_or(plan.snapshot.time);
                 // Names have whole seconds, so they do not say which of two writers had the later snapshot.
                 let may_be_newer = end.as_second() <= second.as_second();
@@ -186,7 +187,7 @@ impl<'r> BackupLogSearch<'r> {
 
     /// Returns a snapshot that was begun after the last entry that is left. It proves that the log was longer.
     pub(crate) async fn orphan(&self) -> Result<Option<&str>> {
-        let is_needed = |last: &&LogEntryManifest| self.window.ends_after(last);
+        let is_needed = |last: &&BackupEntryManifest| self.window.ends_after(last);
         let Some(last) = self.catalog.entries.values().next_back().filter(is_needed) else {
             return Ok(None);
         };
@@ -210,12 +211,12 @@ impl<'r> BackupLogSearch<'r> {
             .entries(Some(&id), self.repository.log_until(&after, end));
         while let Some(logged) = log.try_next().await? {
             let (entry, mut header, hash) = match logged {
-                LogObject::Entry(entry, header, hash) => (*entry, *header, hash),
-                LogObject::Foreign(what) => {
+                BackupLogObject::Entry(entry, header, hash) => (*entry, *header, hash),
+                BackupLogObject::Foreign(what) => {
                     tracing::warn!("ignoring an object: {what}");
                     continue;
                 }
-                LogObject::Unreadable(object) => {
+                BackupLogObject::Unreadable(object) => {
                     self.unreadable.push(object);
                     continue;
                 }
@@ -251,14 +252,14 @@ impl<'r> BackupLogSearch<'r> {
     }
 
     /// Ends the window with `entry`, if enough is read for one part.
-    fn cut_if_long(&mut self, entry: &LogEntryManifest) {
+    fn cut_if_long(&mut self, entry: &BackupEntryManifest) {
         let is_within = entry.complete > self.window.since
             && self.window.ends_after(entry)
             && self
                 .catalog
                 .timeline
                 .is_none_or(|id| id == entry.timeline());
-        if self.fit == WindowFit::FirstPart
+        if self.fit == RestoreWindowTolerance::FirstPart
             && self.cut.is_none()
             && self.catalog.entries.len() >= PART_ENTRIES
             && is_within
@@ -269,7 +270,7 @@ impl<'r> BackupLogSearch<'r> {
     }
 
     /// Returns the plan for the whole window, or an error that names what the backup does prove.
-    async fn plan(&self) -> Result<DownloadPlan<'_>> {
+    async fn plan(&self) -> Result<BackupDownloadPlan<'_>> {
         let last = self.catalog.entries.values().next_back();
         let is_end_needed = last.is_some_and(|last| self.window.ends_after(last));
         let is_end_unreadable = self
@@ -282,7 +283,7 @@ impl<'r> BackupLogSearch<'r> {
                 match self
                     .catalog
                     .gap(&plan, self.window)
-                    .filter(|_| self.fit == WindowFit::Exact)
+                    .filter(|_| self.fit == RestoreWindowTolerance::Exact)
                 {
                     None => return Ok(plan),
                     Some([from, to]) => Error::config(format!(
@@ -290,7 +291,7 @@ impl<'r> BackupLogSearch<'r> {
                     )),
                 }
             }
-            (Some(DownloadPlan { last, snapshot, .. }), _) => {
+            (Some(BackupDownloadPlan { last, snapshot, .. }), _) => {
                 let proven = last
                     .complete
                     .map_or(snapshot.time, |complete| complete.max(snapshot.time));
@@ -358,7 +359,11 @@ impl<'r> BackupLogSearch<'r> {
     }
 
     /// Returns the listed part `index` of a snapshot.
-    pub(crate) fn part(&self, snapshot: &SnapshotInfo, index: usize) -> Option<ListedObject> {
+    pub(crate) fn part(
+        &self,
+        snapshot: &CompleteBackupSnapshot,
+        index: usize,
+    ) -> Option<ListedObject> {
         let all = self.parts.get(&snapshot.name)?;
         let name = part_name(&snapshot.name, index);
         all.binary_search_by(|object| object.name.cmp(&name))
@@ -368,7 +373,7 @@ impl<'r> BackupLogSearch<'r> {
 
     async fn pages(
         &self,
-        snapshot: &SnapshotInfo,
+        snapshot: &CompleteBackupSnapshot,
         index: usize,
     ) -> Result<Option<Vec<ChangeBatch>>> {
         let Some(object) = self.part(snapshot, index) else {
@@ -405,12 +410,12 @@ impl<'r> BackupLogSearch<'r> {
     /// Writes the journal of `plan`. Returns `None` if its snapshot is damaged.
     async fn download(
         &self,
-        DownloadPlan {
+        BackupDownloadPlan {
             snapshot,
             entries,
             last,
             ..
-        }: &DownloadPlan<'_>,
+        }: &BackupDownloadPlan<'_>,
     ) -> Result<Option<DownloadedJournal>> {
         let mut now = snapshot.time.as_microsecond();
         let consistent = entries
@@ -420,7 +425,7 @@ impl<'r> BackupLogSearch<'r> {
             .number;
         let (mut download, writer) = begin(last, consistent, snapshot.time)?;
         writer.append_note(
-            &JournalNote::Covers(SnapshotCoverage::from(snapshot.tables.clone())),
+            &JournalEventRecord::Covers(SnapshotTableCoverage::from(snapshot.tables.clone())),
             now,
         )?;
         let mut parts = stream::iter(0..snapshot.parts)
@@ -491,14 +496,14 @@ impl BackupRepository {
         &self,
         timeline: Option<TimelineId>,
         window: RestoreWindow,
-        fit: WindowFit,
+        fit: RestoreWindowTolerance,
     ) -> Result<DownloadedJournal> {
         let mut search = BackupLogSearch::new(self, window).await?;
         search.catalog.timeline = timeline;
         search.fit = fit;
         loop {
             search.read().await?;
-            if fit != WindowFit::Exact {
+            if fit != RestoreWindowTolerance::Exact {
                 search.window.since = window.since.and(window.since.max(search.earliest()));
             }
             let plan = search.plan().await?;
@@ -524,7 +529,7 @@ fn snapshot_position(number: u64) -> (PartitionId, Position) {
 /// Creates a journal, and begins its snapshot. That has the number `id` of its entry, so that an interrupted restore
 /// never continues with another one.
 fn begin(
-    last: &LogEntryManifest,
+    last: &BackupEntryManifest,
     id: u64,
     earliest: Timestamp,
 ) -> Result<(DownloadedJournal, JournalWriter)> {
@@ -534,8 +539,8 @@ fn begin(
     };
     let folder = TempDir::with_prefix("driftless-").map_err(failed)?;
     let disk: Arc<dyn JournalDisk> =
-        Arc::new(LocalDisk::temporary(&folder.path().join("journal"))?);
-    let keys = JournalKeyring::new(JournalKey::parse(
+        Arc::new(LocalJournalDisk::temporary(&folder.path().join("journal"))?);
+    let keys = JournalKeyring::new(JournalEncryptionKey::parse(
         driftless_journal::generate_key()?.reveal(),
     )?);
     // To compress the rows again would make a restore a quarter slower.
@@ -549,11 +554,11 @@ fn begin(
     )?;
     let mut first = ChangeBatch::unpooled();
     let (partition, position) = snapshot_position(id);
-    first.begin(&partition, position.clone(), PositionStepping::Ordinal);
+    first.begin(&partition, position.clone(), PositionDerivation::Ordinal);
     first.resume_at(position);
     writer.append(&first, now)?;
     writer.append_note(
-        &JournalNote::Began {
+        &JournalEventRecord::Began {
             snapshot: id,
             at: now,
             head: Checkpoint::default(),

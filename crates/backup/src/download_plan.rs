@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use driftless_lifecycle::TimelineId;
 use jiff::Timestamp;
 
-use crate::format::{LogEntryManifest, SnapshotInfo};
+use crate::format::{BackupEntryManifest, CompleteBackupSnapshot};
 
 /// The period that a reader wants.
 #[derive(Clone, Copy, Debug, Default)]
@@ -26,7 +26,7 @@ impl RestoreWindow {
     }
 
     /// Whether it needs more than the log has up to `entry`.
-    pub(crate) fn ends_after(self, entry: &LogEntryManifest) -> bool {
+    pub(crate) fn ends_after(self, entry: &BackupEntryManifest) -> bool {
         self.until.is_none_or(|until| entry.complete < Some(until))
     }
 }
@@ -36,25 +36,25 @@ impl RestoreWindow {
 pub(crate) struct BackupLogCatalog {
     /// The timeline whose snapshots count; `None` for any.
     pub(crate) timeline: Option<TimelineId>,
-    pub(crate) entries: BTreeMap<u64, LogEntryManifest>,
+    pub(crate) entries: BTreeMap<u64, BackupEntryManifest>,
     /// The entries whose lines are useless. Their manifests still prove that they were written.
     pub(crate) damaged: BTreeSet<u64>,
     pub(crate) damaged_snapshots: BTreeSet<String>,
 }
 
 /// A snapshot, and consecutive entries of its series from its start on.
-pub(crate) struct DownloadPlan<'c> {
-    pub(crate) snapshot: &'c SnapshotInfo,
-    pub(crate) entries: Vec<&'c LogEntryManifest>,
+pub(crate) struct BackupDownloadPlan<'c> {
+    pub(crate) snapshot: &'c CompleteBackupSnapshot,
+    pub(crate) entries: Vec<&'c BackupEntryManifest>,
     /// The last of them.
-    pub(crate) last: &'c LogEntryManifest,
+    pub(crate) last: &'c BackupEntryManifest,
     /// Whether other entries show that the backup once went further into the window.
     pub(crate) falls_short: bool,
 }
 
 impl BackupLogCatalog {
     /// Returns the plan that goes furthest into `window`.
-    pub(crate) fn plan(&self, window: RestoreWindow) -> Option<DownloadPlan<'_>> {
+    pub(crate) fn plan(&self, window: RestoreWindow) -> Option<BackupDownloadPlan<'_>> {
         // No moment is later than the last entry, whatever an earlier writer's clock has said.
         let end = self
             .entries
@@ -62,7 +62,7 @@ impl BackupLogCatalog {
             .next_back()?
             .written
             .min(window.until.unwrap_or(Timestamp::MAX));
-        let reach = |entry: &LogEntryManifest| entry.end().min(Some(end));
+        let reach = |entry: &BackupEntryManifest| entry.end().min(Some(end));
         let snapshots: BTreeMap<_, _> = self
             .within(window)
             .map(|(entry, snapshot)| (&snapshot.name, (&entry.series, snapshot)))
@@ -70,8 +70,9 @@ impl BackupLogCatalog {
         let plans = snapshots
             .into_values()
             .filter_map(|(series, snapshot)| self.follow(series, snapshot));
-        let furthest =
-            |plan: &DownloadPlan<'_>| plan.entries.iter().filter_map(|entry| reach(entry)).max();
+        let furthest = |plan: &BackupDownloadPlan<'_>| {
+            plan.entries.iter().filter_map(|entry| reach(entry)).max()
+        };
         let first = self.first_to_prove(window);
         let best = plans.max_by_key(|plan| {
             let was_first = first == Some(&plan.last.series);
@@ -89,7 +90,7 @@ impl BackupLogCatalog {
             .any(|one| one.series == best.last.series && one.index > best.last.index);
         let falls_short = (is_cut && window.ends_after(best.last))
             || self.within(window).any(|(entry, _)| reach(entry) > reached);
-        Some(DownloadPlan {
+        Some(BackupDownloadPlan {
             falls_short,
             ..best
         })
@@ -108,7 +109,7 @@ impl BackupLogCatalog {
     /// Returns the ends of the gap between `plan` and the next series, if the one moment of `window` lies there.
     pub(crate) fn gap(
         &self,
-        plan: &DownloadPlan<'_>,
+        plan: &BackupDownloadPlan<'_>,
         window: RestoreWindow,
     ) -> Option<[Timestamp; 2]> {
         let end = plan.entries.iter().filter_map(|entry| entry.end()).max()?;
@@ -126,7 +127,7 @@ impl BackupLogCatalog {
     pub(crate) fn within(
         &self,
         window: RestoreWindow,
-    ) -> impl Iterator<Item = (&LogEntryManifest, &SnapshotInfo)> {
+    ) -> impl Iterator<Item = (&BackupEntryManifest, &CompleteBackupSnapshot)> {
         let all = self
             .entries
             .values()
@@ -135,7 +136,11 @@ impl BackupLogCatalog {
         all.filter(move |(_, snapshot)| window.since.is_none_or(|since| snapshot.time <= since))
     }
 
-    fn follow<'c>(&'c self, series: &str, snapshot: &'c SnapshotInfo) -> Option<DownloadPlan<'c>> {
+    fn follow<'c>(
+        &'c self,
+        series: &str,
+        snapshot: &'c CompleteBackupSnapshot,
+    ) -> Option<BackupDownloadPlan<'c>> {
         let mut entries = Vec::new();
         for (number, entry) in self.entries.range(snapshot.start.number..) {
             let is_next = entry.series == series
@@ -146,7 +151,7 @@ impl BackupLogCatalog {
             .iter()
             .any(|entry| entry.snapshot.as_ref() == Some(snapshot))
             && !self.damaged_snapshots.contains(&snapshot.name);
-        is_whole.then_some(DownloadPlan {
+        is_whole.then_some(BackupDownloadPlan {
             snapshot,
             last: entries.last()?,
             entries,
@@ -157,7 +162,7 @@ impl BackupLogCatalog {
 
 #[cfg(test)]
 mod tests {
-    use super::super::format::ReplayStart;
+    use super::super::format::SnapshotReplayStart;
     use super::*;
 
     /// A letter is an entry of that series, and a capital one has a snapshot. Entry n is complete at second n.
@@ -171,30 +176,30 @@ mod tests {
                 .values()
                 .rfind(|entry| entry.series == series);
             let index = before.map_or(0, |entry| entry.index + 1);
-            let start = ReplayStart {
+            let start = SnapshotReplayStart {
                 number,
                 index,
                 offset: 0,
             };
-            let new = SnapshotInfo {
+            let new = CompleteBackupSnapshot {
                 name: number.to_string(),
                 time,
                 start,
-                ..SnapshotInfo::default()
+                ..CompleteBackupSnapshot::default()
             };
             let snapshot = if letter.is_uppercase() {
                 Some(new)
             } else {
                 before.unwrap().snapshot.clone()
             };
-            let entry = LogEntryManifest {
+            let entry = BackupEntryManifest {
                 number,
                 series,
                 index,
                 snapshot,
                 written: time,
                 complete: Some(time),
-                ..LogEntryManifest::default()
+                ..BackupEntryManifest::default()
             };
             catalog.entries.insert(number, entry);
         }

@@ -19,7 +19,7 @@ use aws_lc_rs::{digest, hmac};
 use driftless_core::error::{Error, Result};
 use driftless_core::yaml::SecretString;
 
-use crate::format::{LINES_MAX, OBJECT_BYTES, ObjectManifest};
+use crate::format::{BackupObjectManifest, LINES_MAX, OBJECT_BYTES};
 
 /// The tag of the manifest's stanza. Its arguments are the version of the format, the manifest and the signatures.
 /// A body would be cut into lines, and the library parses a header anew for each line.
@@ -111,7 +111,7 @@ impl BackupKeyring {
     pub(crate) fn seal(
         &self,
         name: &str,
-        entry: Option<super::LogEntryManifest>,
+        entry: Option<super::BackupEntryManifest>,
         lines: &[u8],
     ) -> Result<Vec<u8>> {
         let seal = || {
@@ -119,7 +119,7 @@ impl BackupKeyring {
                 return Err(io::Error::other("its lines are too large for a reader"));
             }
             let packed = zstd::bulk::compress(lines, 1)?;
-            let body = serde_json::to_vec(&ObjectManifest {
+            let body = serde_json::to_vec(&BackupObjectManifest {
                 name: name.to_owned(),
                 size: packed.len() as u64,
                 entry,
@@ -132,7 +132,7 @@ impl BackupKeyring {
             .into_iter()
             .chain(self.signatures(&signed))
             .collect();
-            let manifest = ManifestStanza(Cell::new(Some(Stanza {
+            let manifest = AgeManifestStanza(Cell::new(Some(Stanza {
                 tag: TAG.to_owned(),
                 args,
                 body: Vec::new(),
@@ -160,8 +160,8 @@ impl BackupKeyring {
     ///
     /// # Errors
     /// Config, if it is authentic, and has an unknown format.
-    pub(crate) fn manifest(&self, head: &[u8]) -> Result<Option<(ObjectManifest, u64)>> {
-        let found = ManifestStanza(Cell::new(None));
+    pub(crate) fn manifest(&self, head: &[u8]) -> Result<Option<(BackupObjectManifest, u64)>> {
+        let found = AgeManifestStanza(Cell::new(None));
         let mut rest = head;
         drop(
             Decryptor::new_buffered(&mut rest)
@@ -206,7 +206,7 @@ impl BackupKeyring {
 }
 
 /// Decodes the `body` of an authentic manifest.
-pub(crate) fn decode_manifest(version: &str, body: &[u8]) -> Result<ObjectManifest> {
+pub(crate) fn decode_manifest(version: &str, body: &[u8]) -> Result<BackupObjectManifest> {
     let unknown = || {
         Error::config(
             "cannot read the backup: a newer version of driftless has written it; use that",
@@ -215,7 +215,7 @@ pub(crate) fn decode_manifest(version: &str, body: &[u8]) -> Result<ObjectManife
     serde_json::from_slice(body)
         .ok()
         .filter(|_| version == VERSION)
-        .filter(ObjectManifest::is_in_range)
+        .filter(BackupObjectManifest::is_in_range)
         .ok_or_else(unknown)
 }
 
@@ -244,15 +244,15 @@ pub(crate) fn hash(bytes: &[u8]) -> String {
 }
 
 /// Carries the manifest into a header, and out of it.
-struct ManifestStanza(Cell<Option<Stanza>>);
+struct AgeManifestStanza(Cell<Option<Stanza>>);
 
-impl age::Recipient for ManifestStanza {
+impl age::Recipient for AgeManifestStanza {
     fn wrap_file_key(&self, _: &FileKey) -> Result<(Vec<Stanza>, HashSet<String>), EncryptError> {
         Ok((Vec::from_iter(self.0.take()), HashSet::new()))
     }
 }
 
-impl age::Identity for ManifestStanza {
+impl age::Identity for AgeManifestStanza {
     fn unwrap_stanza(
         &self,
         Stanza { tag, args, body }: &Stanza,

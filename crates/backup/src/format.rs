@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use driftless_core::model::{
-    BrakeHold, Checkpoint, DatasetKind, ItemCensus, PartitionId, Position,
+    BrakeHold, Checkpoint, DatasetKind, PartitionId, Position, StoreItemCounts,
 };
 use driftless_journal::relay::CapturePause;
 use driftless_lifecycle::{PrimaryClaim, TimelineId};
@@ -27,16 +27,16 @@ const NUMBER_MAX: u64 = 999_999_999_999;
 
 /// What an object says of itself. It is authenticated, but not encrypted, and has no key or value.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct ObjectManifest {
+pub(crate) struct BackupObjectManifest {
     /// The object's name, so that it cannot stand in for another one.
     pub(crate) name: String,
     /// Bytes of the compressed lines.
     pub(crate) size: u64,
     /// `None` for a part of a snapshot.
-    pub(crate) entry: Option<LogEntryManifest>,
+    pub(crate) entry: Option<BackupEntryManifest>,
 }
 
-impl ObjectManifest {
+impl BackupObjectManifest {
     /// Whether a writer can have got to its numbers. Then adding to them never overflows.
     pub(crate) fn is_in_range(&self) -> bool {
         let mut numbers = vec![self.size];
@@ -55,7 +55,7 @@ impl ObjectManifest {
 
 /// The manifest of an entry.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct LogEntryManifest {
+pub struct BackupEntryManifest {
     /// The id of the whole backup.
     pub(crate) backup: String,
     pub(crate) number: u64,
@@ -64,7 +64,7 @@ pub struct LogEntryManifest {
     /// When the entry was written, by its writer's clock.
     pub written: Timestamp,
     /// Where the data comes from.
-    pub origin: BackupOrigin,
+    pub origin: BackupOriginPipeline,
     /// The timelines of earlier entries that none has superseded, beside this entry's own: a split brain.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) rivals: Vec<PrimaryClaim>,
@@ -74,7 +74,7 @@ pub struct LogEntryManifest {
     /// Counts the entries of the series.
     pub(crate) index: u64,
     /// The newest snapshot of the series. It is consistent at the end of the first entry that names it.
-    pub snapshot: Option<SnapshotInfo>,
+    pub snapshot: Option<CompleteBackupSnapshot>,
     /// Up to this time, the series has every change of the source. `None` before its first snapshot.
     pub complete: Option<Timestamp>,
     /// From this time on, it has.
@@ -92,7 +92,7 @@ pub struct LogEntryManifest {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) pauses: Vec<CapturePause>,
     /// What the brake has made of the changes so far.
-    pub brake: BrakeState,
+    pub brake: BackedUpBrakeState,
     /// `None` if the series has not come from a journal.
     pub(crate) resume: Option<ShipperResumeState>,
     /// For audit events: the digest of those that the series has of each week.
@@ -100,7 +100,7 @@ pub struct LogEntryManifest {
     pub(crate) weeks: BTreeMap<u8, u32>,
 }
 
-impl LogEntryManifest {
+impl BackupEntryManifest {
     /// Returns the timeline of its changes.
     pub fn timeline(&self) -> TimelineId {
         let claim = self.origin.timeline.as_ref();
@@ -183,7 +183,7 @@ fn open_partitions(checkpoint: &Checkpoint) -> impl Iterator<Item = (&PartitionI
 
 /// The pipeline that has written an entry.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct BackupOrigin {
+pub struct BackupOriginPipeline {
     /// Its name.
     pub pipeline: String,
     /// The `type` of its source, in whose encoding the bodies are.
@@ -207,13 +207,13 @@ pub struct BackupOrigin {
     pub declared: Option<Timestamp>,
     /// The audit logs and recordings that belong to this state, by the names of their pipelines.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub members: BTreeMap<String, MemberKind>,
+    pub members: BTreeMap<String, BackupContentKind>,
 }
 
 /// What a member of a cluster's backup holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum MemberKind {
+pub enum BackupContentKind {
     /// Audit events.
     Events,
     /// Recordings, or other objects.
@@ -222,7 +222,7 @@ pub enum MemberKind {
 
 /// What the brake of a pipeline has decided.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct BrakeState {
+pub struct BackedUpBrakeState {
     /// All changes up to this time have passed the brake, or an operator has accepted them.
     pub accepted: Option<Timestamp>,
     /// A hold that no operator has accepted.
@@ -231,12 +231,12 @@ pub struct BrakeState {
     #[serde(default)]
     pub is_in_replica: bool,
     /// The last state that was judged.
-    pub census: Option<ItemCensus>,
+    pub census: Option<StoreItemCounts>,
 }
 
 /// A snapshot whose parts are all written.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SnapshotInfo {
+pub struct CompleteBackupSnapshot {
     /// The folder of its parts.
     pub name: String,
     /// The earliest moment that it restores.
@@ -249,12 +249,12 @@ pub struct SnapshotInfo {
     #[serde(default)]
     pub tables: driftless_journal::TableDifferences,
     pub(crate) parts: usize,
-    pub(crate) start: ReplayStart,
+    pub(crate) start: SnapshotReplayStart,
 }
 
 /// Where the changes begin that a restore applies to a snapshot.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct ReplayStart {
+pub(crate) struct SnapshotReplayStart {
     /// That entry has at least this number.
     pub(crate) number: u64,
     pub(crate) index: u64,
@@ -271,7 +271,7 @@ pub(crate) struct ShipperResumeState {
     /// A digest of the recipients. A new recipient needs a new series.
     pub(crate) recipients: String,
     /// The start of the snapshot that the journal is taking.
-    pub(crate) start: Option<ReplayStart>,
+    pub(crate) start: Option<SnapshotReplayStart>,
     /// The newest change of the series, whatever the brake makes of it.
     pub(crate) last_change: Option<LastDurableChange>,
     pub(crate) is_in_transaction: bool,
@@ -282,14 +282,14 @@ pub(crate) struct ShipperResumeState {
 
 /// Where a backup was pruned.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct PruneHorizon {
+pub(crate) struct BackupPruneHorizon {
     /// The first entry that is kept.
     pub(crate) number: u64,
     /// From this whole second on, no recovery point was removed.
     pub(crate) time: Timestamp,
 }
 
-impl PruneHorizon {
+impl BackupPruneHorizon {
     pub(crate) fn name(self) -> String {
         format!("{HORIZONS}{:012}-{}", self.number, self.time.strftime(TIME))
     }
@@ -305,7 +305,7 @@ impl PruneHorizon {
 
 /// A file of `backup.files`.
 #[derive(Clone, PartialEq, Eq)]
-pub struct SavedFile {
+pub struct BackedUpFile {
     /// Its absolute path.
     pub path: PathBuf,
     /// Its permission bits.

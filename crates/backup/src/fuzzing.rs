@@ -5,11 +5,11 @@ use std::sync::LazyLock;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{ChangeBatch, Checkpoint, Position};
 use driftless_journal::fuzzing::memory_disk;
-use driftless_journal::{Compression, JournalNote, JournalOptions, JournalWriter};
+use driftless_journal::{Compression, JournalEventRecord, JournalOptions, JournalWriter};
 
 use crate::download_plan::{BackupLogCatalog, RestoreWindow};
 use crate::encryption::{BackupKeyring, VERSION, decode_manifest, unpack};
-use crate::format::{PruneHorizon, entry_name, entry_number, snapshot_of};
+use crate::format::{BackupPruneHorizon, entry_name, entry_number, snapshot_of};
 use crate::json_lines::{BackupLineDecoder, BackupLineEncoder};
 
 /// New in each process, so no input is authentic unless the harness seals it.
@@ -72,7 +72,7 @@ fn plan_restores(manifests: &[u8]) -> Result<()> {
     for line in manifests.split(|byte| *byte == b'\n') {
         let manifest = decode_manifest(VERSION, line)?;
         snapshot_of(&manifest.name);
-        PruneHorizon::parse(&manifest.name).map(PruneHorizon::name);
+        BackupPruneHorizon::parse(&manifest.name).map(BackupPruneHorizon::name);
 
         if let Some(entry) = manifest.entry {
             assert_eq!(entry_number(&entry_name(entry.number)), Some(entry.number));
@@ -112,7 +112,7 @@ fn read_lines(lines: &[u8]) -> Result<()> {
         ..JournalOptions::new("fuzz")
     };
     let (writer, _) = JournalWriter::open(memory_disk(), options)?;
-    let began = JournalNote::Began {
+    let began = JournalEventRecord::Began {
         snapshot: 1,
         at: 0,
         head: Checkpoint::default(),

@@ -10,13 +10,14 @@ use serde::Serialize;
 use crate::download::BackupLogSearch;
 use crate::download_plan::RestoreWindow;
 use crate::format::{
-    LogEntryManifest, MemberKind, SnapshotInfo, entry_name, entry_number, part_name, snapshot_of,
+    BackupContentKind, BackupEntryManifest, CompleteBackupSnapshot, entry_name, entry_number,
+    part_name, snapshot_of,
 };
-use crate::repository::{BackupRepository, HEADERS, LogObject, before, unusable};
+use crate::repository::{BackupLogObject, BackupRepository, HEADERS, before, unusable};
 
 /// A snapshot, as the bucket lists it. Its writer may not have finished it.
 #[derive(Debug, Serialize)]
-pub struct ListedSnapshot {
+pub struct ListedBackupSnapshot {
     /// The folder of its parts.
     pub name: String,
     /// Its time, rounded up to a second.
@@ -49,7 +50,7 @@ impl BackupRepository {
     ///
     /// # Errors
     /// Config, if there is no backup for these keys. Those of the bucket.
-    pub async fn list(&self) -> Result<(LogEntryManifest, Vec<ListedSnapshot>)> {
+    pub async fn list(&self) -> Result<(BackupEntryManifest, Vec<ListedBackupSnapshot>)> {
         let parts = self.parts().await?;
         let newest = self
             .newest_among(&parts)
@@ -62,7 +63,7 @@ impl BackupRepository {
             self.header(parts[0].clone()).await.map(|header| {
                 header
                     .and(time)
-                    .map(|time| ListedSnapshot { name, time, bytes })
+                    .map(|time| ListedBackupSnapshot { name, time, bytes })
             })
         });
         Ok((
@@ -118,8 +119,8 @@ impl BackupRepository {
                     damage: vec!["it is missing".to_owned()],
                     ..BackupVerifyReport::default()
                 },
-                MemberKind::Events => member.verify_events(since).await?,
-                MemberKind::Objects(layout) => member.verify_objects(*layout, since).await?,
+                BackupContentKind::Events => member.verify_events(since).await?,
+                BackupContentKind::Objects(layout) => member.verify_objects(*layout, since).await?,
             };
 
             let named = |what| format!("members/{name}: {what}");
@@ -136,7 +137,7 @@ impl BackupRepository {
     pub(crate) async fn verify_state(
         &self,
         first: u64,
-    ) -> Result<(BackupVerifyReport, Option<LogEntryManifest>)> {
+    ) -> Result<(BackupVerifyReport, Option<BackupEntryManifest>)> {
         let mut search = BackupLogSearch::new(self, RestoreWindow::default()).await?;
         let mut report = BackupVerifyReport {
             decrypted: self.keys.can_read(),
@@ -177,7 +178,7 @@ impl BackupRepository {
         report.snapshots = snapshots.len();
         search.catalog.damaged_snapshots = damaged;
         let newest = self.newest_among(&search.parts).await?;
-        search.catalog.timeline = newest.as_ref().map(LogEntryManifest::timeline);
+        search.catalog.timeline = newest.as_ref().map(BackupEntryManifest::timeline);
         search.read().await?;
         report.damage.extend(
             search
@@ -208,7 +209,7 @@ impl BackupRepository {
         id: &str,
         after: &str,
         report: &mut BackupVerifyReport,
-    ) -> Result<BTreeMap<String, SnapshotInfo>> {
+    ) -> Result<BTreeMap<String, CompleteBackupSnapshot>> {
         let mut log = self.entries(Some(id), self.log(after));
         let mut snapshots = BTreeMap::new();
         let mut first = None;
@@ -216,12 +217,12 @@ impl BackupRepository {
         let mut damaged = BTreeSet::new();
         while let Some(logged) = log.try_next().await? {
             let (entry, header, hash) = match logged {
-                LogObject::Entry(entry, header, hash) => (entry, header, hash),
-                LogObject::Foreign(what) => {
+                BackupLogObject::Entry(entry, header, hash) => (entry, header, hash),
+                BackupLogObject::Foreign(what) => {
                     report.warnings.push(what);
                     continue;
                 }
-                LogObject::Unreadable(object) => {
+                BackupLogObject::Unreadable(object) => {
                     damaged.extend(entry_number(&object.name));
                     report.damage.push(unusable(&object));
                     continue;

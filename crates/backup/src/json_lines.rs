@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{
-    ChangeBatch, ChangeOp, Checkpoint, PartitionId, Position, PositionStepping, RowChange,
+    ChangeBatch, ChangeOp, Checkpoint, PartitionId, Position, PositionDerivation, RowChange,
     SourceTable, commit_time,
 };
 use driftless_journal::JournalItemReader;
@@ -18,7 +18,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::ser::Formatter;
 use serde_json::value::RawValue;
 
-use crate::format::{OBJECT_BYTES, SavedFile};
+use crate::format::{BackedUpFile, OBJECT_BYTES};
 
 /// LIMIT: bytes of a decoded batch. The allocator reuses buffers of this size at once.
 const BATCH_BYTES: usize = 240 << 10;
@@ -225,11 +225,11 @@ impl BackupLineEncoder {
 
     pub(crate) fn file(
         &mut self,
-        SavedFile {
+        BackedUpFile {
             path,
             mode,
             contents,
-        }: &SavedFile,
+        }: &BackedUpFile,
     ) {
         let line = BackupLine::new(
             BackupLineKind::File,
@@ -319,13 +319,13 @@ pub(crate) struct BackupLineDecoder {
 
 impl BackupLineDecoder {
     /// Returns the rows and the files of one object.
-    pub(crate) fn decode(&mut self, lines: &[u8]) -> Result<(Vec<ChangeBatch>, Vec<SavedFile>)> {
+    pub(crate) fn decode(&mut self, lines: &[u8]) -> Result<(Vec<ChangeBatch>, Vec<BackedUpFile>)> {
         // The parser's error could quote a value.
         self.parse(lines)
             .ok_or_else(|| Error::corrupt("cannot read the backup: an object has a malformed line"))
     }
 
-    fn parse(&mut self, lines: &[u8]) -> Option<(Vec<ChangeBatch>, Vec<SavedFile>)> {
+    fn parse(&mut self, lines: &[u8]) -> Option<(Vec<ChangeBatch>, Vec<BackedUpFile>)> {
         let mut batches = Vec::new();
         let mut files = Vec::new();
         let mut table = Arc::default();
@@ -345,7 +345,7 @@ impl BackupLineDecoder {
                 batch.begin(
                     &partition,
                     self.reached.get(&partition).clone(),
-                    PositionStepping::Ordinal,
+                    PositionDerivation::Ordinal,
                 );
             }
             let body = line.take_body()?;
@@ -365,7 +365,7 @@ impl BackupLineDecoder {
                     continue;
                 }
                 BackupLineKind::File => {
-                    files.push(SavedFile {
+                    files.push(BackedUpFile {
                         path: line.key?.into_owned().into(),
                         mode: line.mode?,
                         contents: body,

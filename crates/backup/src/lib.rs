@@ -35,17 +35,17 @@ mod repository;
 mod shipper;
 mod uploader;
 
-pub use audit_events::{EventReader, EventShipper};
-pub use download::{DownloadedJournal, WindowFit};
+pub use audit_events::{AuditBackupReader, AuditEventShipper};
+pub use download::{DownloadedJournal, RestoreWindowTolerance};
 pub use download_plan::RestoreWindow;
 pub use encryption::BackupKeyring;
 pub use format::{
-    BackupOrigin, BrakeState, LastDurableChange, LogEntryManifest, MemberKind, SavedFile,
-    SnapshotInfo,
+    BackedUpBrakeState, BackedUpFile, BackupContentKind, BackupEntryManifest, BackupOriginPipeline,
+    CompleteBackupSnapshot, LastDurableChange,
 };
-pub use inspect::{BackupVerifyReport, ListedSnapshot};
-pub use objects::ObjectShipper;
-pub use prune::PruneReport;
+pub use inspect::{BackupVerifyReport, ListedBackupSnapshot};
+pub use objects::ObjectBackupShipper;
+pub use prune::BackupPruneReport;
 pub use repository::BackupRepository;
-pub use shipper::{JournalShipper, ShipRound, ShippedPeriod};
-pub use uploader::{BackupUploader, ProductionClaim};
+pub use shipper::{BackedUpPeriod, JournalShipper, ShippingRoundInput};
+pub use uploader::{BackupUploader, ProductionSourceEvidence};

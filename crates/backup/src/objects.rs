@@ -17,7 +17,7 @@ use driftless_core::error::{Error, ErrorKind, Result};
 use driftless_journal::relay::blocking;
 use driftless_objects::layout::{ObjectLayout, is_portable};
 use driftless_objects::store::{
-    ListedObject, ObjectAttributes, ObjectSkipReason, ObjectStorage, PartedUpload,
+    ListedObject, ObjectAttributes, ObjectSkipReason, ObjectStorage, ResumableMultipartUpload,
 };
 use futures_util::stream::{self, BoxStream};
 use futures_util::{StreamExt as _, TryStreamExt as _};
@@ -38,26 +38,26 @@ const INVENTORY: &str = "inventory-";
 const INVENTORY_BYTES: usize = 1 << 20;
 
 /// One upload of an object.
-struct SavedVersion {
+struct BackedUpObjectVersion {
     size: u64,
     /// The beginning of the digest of its recipients.
     recipients: String,
     parts: Vec<ListedObject>,
 }
 
-impl SavedVersion {
+impl BackedUpObjectVersion {
     fn is_whole(&self) -> bool {
         self.parts.len() as u64 == part_count(self.size)
     }
 }
 
 /// The uploads of one object, by their ids.
-struct SavedObject {
+struct BackedUpObject {
     name: String,
-    versions: BTreeMap<String, SavedVersion>,
+    versions: BTreeMap<String, BackedUpObjectVersion>,
 }
 
-impl SavedObject {
+impl BackedUpObject {
     /// Adds a listed part, unless its name is not ours.
     fn add(&mut self, part: ListedObject) {
         let file = part
@@ -69,7 +69,7 @@ impl SavedObject {
         if let [size, recipients, upload, _] = fields[..]
             && let Ok(size) = size.parse()
         {
-            let empty = SavedVersion {
+            let empty = BackedUpObjectVersion {
                 size,
                 recipients: recipients.to_owned(),
                 parts: Vec::new(),
@@ -83,7 +83,7 @@ impl SavedObject {
     }
 
     /// Returns the whole uploads, the best first: the oldest that is not empty, or of a summary the newest.
-    fn candidates(&self, layout: ObjectLayout) -> Vec<&SavedVersion> {
+    fn candidates(&self, layout: ObjectLayout) -> Vec<&BackedUpObjectVersion> {
         let mut whole: Vec<_> = self
             .versions
             .values()
@@ -103,9 +103,9 @@ fn part_count(size: u64) -> u64 {
 }
 
 /// Keeps the objects in flight within one part's bytes.
-struct MemoryBudget(Semaphore);
+struct ObjectMemoryBudget(Semaphore);
 
-impl MemoryBudget {
+impl ObjectMemoryBudget {
     fn new() -> Self {
         Self(Semaphore::new(PART_BYTES as usize))
     }
@@ -117,14 +117,14 @@ impl MemoryBudget {
 }
 
 /// Ships the objects of one bucket or folder.
-pub struct ObjectShipper {
+pub struct ObjectBackupShipper {
     repository: BackupRepository,
     hasher: RandomState,
     /// The hash of the name and the size of each saved object. A million take 20 MB.
     saved: HashSet<u64>,
 }
 
-impl ObjectShipper {
+impl ObjectBackupShipper {
     /// Lists what a member has. With `is_suspect`, also reads each part.
     ///
     /// # Errors
@@ -170,7 +170,7 @@ impl ObjectShipper {
         }
 
         let this = &*self;
-        let budget = &MemoryBudget::new();
+        let budget = &ObjectMemoryBudget::new();
         let hash = |object: &ListedObject| this.hasher.hash_one((&object.name, object.size));
         let mut uploads = source
             .list("", "")
@@ -259,7 +259,7 @@ impl ObjectShipper {
 }
 
 impl BackupRepository {
-    fn saved_objects(&self) -> BoxStream<'_, Result<SavedObject>> {
+    fn saved_objects(&self) -> BoxStream<'_, Result<BackedUpObject>> {
         let start = (self.store.list("", "").fuse(), None::<ListedObject>);
         let objects = stream::try_unfold(start, |(mut listing, mut next)| async move {
             let mut object = None;
@@ -273,7 +273,7 @@ impl BackupRepository {
                     continue;
                 };
 
-                let object = object.get_or_insert_with(|| SavedObject {
+                let object = object.get_or_insert_with(|| BackedUpObject {
                     name: name.to_owned(),
                     versions: BTreeMap::new(),
                 });
@@ -340,7 +340,7 @@ impl BackupRepository {
     }
 
     /// Says what is wrong with the first part of `version` that is not sound.
-    async fn damage_of(&self, version: &SavedVersion) -> Result<Option<String>> {
+    async fn damage_of(&self, version: &BackedUpObjectVersion) -> Result<Option<String>> {
         for part in &version.parts {
             match self.header(part.clone()).await? {
                 Some(header) if self.check(&header).await?.is_some() => {}
@@ -408,7 +408,7 @@ impl BackupRepository {
             .try_collect()
             .await?;
 
-        let budget = &MemoryBudget::new();
+        let budget = &ObjectMemoryBudget::new();
         let mut restores = self
             .saved_objects()
             .try_filter(|object| ready(!present.contains(&hasher.hash_one(&object.name))))
@@ -447,7 +447,7 @@ impl BackupRepository {
     async fn restore_object(
         &self,
         name: &str,
-        version: &SavedVersion,
+        version: &BackedUpObjectVersion,
         to: &dyn ObjectStorage,
     ) -> Result<()> {
         let attributes = ObjectAttributes::default();
@@ -458,7 +458,7 @@ impl BackupRepository {
                 .map(drop);
         }
 
-        let upload = PartedUpload {
+        let upload = ResumableMultipartUpload {
             name: name.to_owned(),
             id: to.begin(name, &attributes).await?,
             attributes,
@@ -492,6 +492,6 @@ impl BackupRepository {
     }
 }
 
-fn unfinished(object: &SavedObject) -> String {
+fn unfinished(object: &BackedUpObject) -> String {
     format!("{} lacks some of its parts", object.name)
 }

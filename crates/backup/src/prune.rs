@@ -13,7 +13,7 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use jiff::Timestamp;
 use serde::Serialize;
 
-use crate::format::{HORIZONS, LogEntryManifest, PruneHorizon, snapshot_of};
+use crate::format::{BackupEntryManifest, BackupPruneHorizon, HORIZONS, snapshot_of};
 use crate::repository::{BackupRepository, HEADERS};
 
 /// LIMIT: a series that was written this recently may go on, and keeps its snapshot.
@@ -21,7 +21,7 @@ const IDLE: Duration = Duration::from_mins(10);
 
 /// What [`BackupRepository::prune`] has removed, or would remove.
 #[derive(Debug, Serialize)]
-pub struct PruneReport {
+pub struct BackupPruneReport {
     /// Every recovery point from this time on is kept.
     pub horizon: Timestamp,
     /// Number of snapshots.
@@ -33,8 +33,8 @@ pub struct PruneReport {
 }
 
 /// Finds the first entry to keep, from the entries in reverse order. Pure.
-struct CutFinder {
-    horizon: PruneHorizon,
+struct PruneBoundaryFinder {
+    horizon: BackupPruneHorizon,
     /// The series that reach the horizon, and whether a snapshot of each is early enough.
     series: HashMap<String, bool>,
     /// The newest timeline.
@@ -43,10 +43,10 @@ struct CutFinder {
     writer_since: Option<Timestamp>,
 }
 
-impl CutFinder {
+impl PruneBoundaryFinder {
     /// Returns whether earlier entries matter.
-    fn take(&mut self, entry: LogEntryManifest) -> bool {
-        let PruneHorizon { number, time } = &mut self.horizon;
+    fn take(&mut self, entry: BackupEntryManifest) -> bool {
+        let BackupPruneHorizon { number, time } = &mut self.horizon;
         let is_current = *self.timeline.get_or_insert(entry.timeline()) == entry.timeline();
         self.writer_since
             .take_if(|since| !is_current || entry.written < *since);
@@ -80,7 +80,7 @@ impl BackupRepository {
     /// # Errors
     /// Config, without an identity, under a hold or a split brain, or if the newest timeline has no snapshot. Corrupt,
     /// if what is kept is damaged. Those of the bucket, such as for a locked object.
-    pub async fn prune(&self, since: Timestamp, is_dry_run: bool) -> Result<PruneReport> {
+    pub async fn prune(&self, since: Timestamp, is_dry_run: bool) -> Result<BackupPruneReport> {
         let attempt = format!("prune {}", self.settings);
         let horizon = Box::pin(self.verified_horizon(since))
             .await
@@ -91,7 +91,7 @@ impl BackupRepository {
             snapshot_of(name)
                 .is_some_and(|(number, time)| number < horizon.number && time < horizon.time)
         });
-        let mut pruned = PruneReport {
+        let mut pruned = BackupPruneReport {
             horizon: horizon.time,
             snapshots: snapshots.len(),
             objects: 0,
@@ -134,7 +134,7 @@ impl BackupRepository {
             .map_err(|error| error.with(ADVICE))
     }
 
-    async fn verified_horizon(&self, since: Timestamp) -> Result<PruneHorizon> {
+    async fn verified_horizon(&self, since: Timestamp) -> Result<BackupPruneHorizon> {
         if !self.keys.can_read() {
             return Err(Error::config("only an identity can verify what is kept")
                 .with_remedy("To verify it, add", "--identity FILE"));
@@ -143,8 +143,8 @@ impl BackupRepository {
         let earlier = self.horizon().await?;
 
         let time = Timestamp::from_second(since.min(newest).as_second()).unwrap_or(since);
-        let mut finder = CutFinder {
-            horizon: PruneHorizon {
+        let mut finder = PruneBoundaryFinder {
+            horizon: BackupPruneHorizon {
                 number: u64::MAX,
                 time,
             },
@@ -204,10 +204,10 @@ impl BackupRepository {
     }
 
     /// Returns where the backup was last pruned. Any writer could say so, and so no restore is refused because of it.
-    pub(crate) async fn horizon(&self) -> Result<Option<PruneHorizon>> {
+    pub(crate) async fn horizon(&self) -> Result<Option<BackupPruneHorizon>> {
         let markers: Vec<_> = self.store.list(HORIZONS, "").try_collect().await?;
         for marker in markers.into_iter().rev() {
-            if let Some(horizon) = PruneHorizon::parse(&marker.name)
+            if let Some(horizon) = BackupPruneHorizon::parse(&marker.name)
                 && self.header(marker).await?.is_some()
             {
                 return Ok(Some(horizon));

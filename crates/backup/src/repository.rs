@@ -8,7 +8,7 @@ use std::time::Duration;
 use driftless_core::error::{Error, Result};
 use driftless_journal::relay::blocking;
 use driftless_objects::layout::ObjectLayout;
-use driftless_objects::settings::{ObjectLocation, ObjectSideSettings};
+use driftless_objects::settings::{ObjectEndpointSettings, ObjectLocation};
 use driftless_objects::store::{
     ListedObject, ObjectAttributes, ObjectSkipReason, ObjectStorage, find,
 };
@@ -18,8 +18,8 @@ use jiff::Timestamp;
 
 use crate::encryption::{BackupKeyring, HEADER_BYTES, hash};
 use crate::format::{
-    BRANCHES, LOG, LogEntryManifest, MemberKind, ObjectManifest, SNAPSHOTS, SnapshotInfo,
-    entry_name, entry_number, snapshot_of,
+    BRANCHES, BackupContentKind, BackupEntryManifest, BackupObjectManifest, CompleteBackupSnapshot,
+    LOG, SNAPSHOTS, entry_name, entry_number, snapshot_of,
 };
 
 /// LIMIT: headers that are read at a time.
@@ -33,7 +33,7 @@ pub(crate) const RECENT: usize = 32;
 #[derive(Clone)]
 pub struct BackupRepository {
     /// Where it is.
-    pub settings: Arc<ObjectSideSettings>,
+    pub settings: Arc<ObjectEndpointSettings>,
     /// Its bucket or folder.
     pub store: Arc<dyn ObjectStorage>,
     pub(crate) keys: Arc<BackupKeyring>,
@@ -44,14 +44,14 @@ pub(crate) type SnapshotParts = BTreeMap<String, Vec<ListedObject>>;
 
 /// The first bytes of an authentic object.
 #[derive(Clone)]
-pub(crate) struct ObjectHeader {
+pub(crate) struct BackupObjectHeader {
     pub(crate) object: ListedObject,
-    pub(crate) manifest: ObjectManifest,
+    pub(crate) manifest: BackupObjectManifest,
     pub(crate) is_whole: bool,
     bytes: Vec<u8>,
 }
 
-impl ObjectHeader {
+impl BackupObjectHeader {
     /// Takes its bytes off `room`, or drops them if they do not fit.
     pub(crate) fn keep_within(&mut self, room: &mut usize) {
         match room.checked_sub(self.bytes.len()) {
@@ -62,9 +62,13 @@ impl ObjectHeader {
 }
 
 /// An object in the log.
-pub(crate) enum LogObject {
+pub(crate) enum BackupLogObject {
     /// An entry, with its hash unless it is damaged.
-    Entry(Box<LogEntryManifest>, Box<ObjectHeader>, Option<String>),
+    Entry(
+        Box<BackupEntryManifest>,
+        Box<BackupObjectHeader>,
+        Option<String>,
+    ),
     /// A sentence about an object that no writer of this backup vouches for.
     Foreign(String),
     /// One that the store does not hand out, such as an archived one.
@@ -76,7 +80,7 @@ impl BackupRepository {
     ///
     /// # Errors
     /// Config, if this build cannot use buckets.
-    pub fn open(mut settings: ObjectSideSettings, keys: BackupKeyring) -> Result<Self> {
+    pub fn open(mut settings: ObjectEndpointSettings, keys: BackupKeyring) -> Result<Self> {
         // An object has its name only once it is whole.
         settings.timing.periods.settle = Duration::ZERO;
         Ok(Self {
@@ -97,14 +101,14 @@ impl BackupRepository {
         )
     }
 
-    /// Opens one of [`super::BackupOrigin::members`].
+    /// Opens one of [`super::BackupOriginPipeline::members`].
     ///
     /// # Errors
     /// As [`BackupRepository::open`].
-    pub fn member(&self, name: &str, kind: MemberKind) -> Result<Self> {
+    pub fn member(&self, name: &str, kind: BackupContentKind) -> Result<Self> {
         let layout = match kind {
-            MemberKind::Events => ObjectLayout::Backup,
-            MemberKind::Objects(_) => ObjectLayout::Raw,
+            BackupContentKind::Events => ObjectLayout::Backup,
+            BackupContentKind::Objects(_) => ObjectLayout::Raw,
         };
         Self::open(
             self.settings.child(&format!("members/{name}"), layout),
@@ -120,7 +124,7 @@ impl BackupRepository {
     ///
     /// # Errors
     /// Those of the bucket.
-    pub async fn branches(&self) -> Result<Vec<(Self, LogEntryManifest)>> {
+    pub async fn branches(&self) -> Result<Vec<(Self, BackupEntryManifest)>> {
         let mut branches = Vec::new();
         let mut markers = self.store.list(BRANCHES, "");
         while let Some(marker) = markers.try_next().await? {
@@ -170,7 +174,7 @@ impl BackupRepository {
     }
 
     /// Reads the header of an object; `None` if the object is foreign.
-    pub(crate) async fn header(&self, object: ListedObject) -> Result<Option<ObjectHeader>> {
+    pub(crate) async fn header(&self, object: ListedObject) -> Result<Option<BackupObjectHeader>> {
         if object.obstacle.is_some() {
             return Ok(None);
         }
@@ -183,7 +187,7 @@ impl BackupRepository {
             .keys
             .manifest(&bytes)?
             .filter(|(manifest, _)| manifest.name == object.name);
-        Ok(found.map(|(manifest, size)| ObjectHeader {
+        Ok(found.map(|(manifest, size)| BackupObjectHeader {
             is_whole: size == object.size,
             object,
             manifest,
@@ -194,12 +198,12 @@ impl BackupRepository {
     /// Reads the rest of an object, and calls `work` with all its bytes. `None` if it has the wrong size.
     pub(crate) async fn read<T: Send + 'static>(
         &self,
-        ObjectHeader {
+        BackupObjectHeader {
             object,
             bytes,
             is_whole,
             ..
-        }: &ObjectHeader,
+        }: &BackupObjectHeader,
         work: impl FnOnce(&BackupKeyring, &[u8]) -> Option<T> + Send + 'static,
     ) -> Result<Option<T>> {
         if !is_whole {
@@ -218,7 +222,7 @@ impl BackupRepository {
     }
 
     /// Checks an object as far as the keys allow, and returns its hash; `None` if it is damaged.
-    pub(crate) async fn check(&self, header: &ObjectHeader) -> Result<Option<String>> {
+    pub(crate) async fn check(&self, header: &BackupObjectHeader) -> Result<Option<String>> {
         self.read(header, |keys, all| {
             (!keys.can_read() || keys.open(all).is_some()).then(|| hash(all))
         })
@@ -230,11 +234,11 @@ impl BackupRepository {
         &'a self,
         id: Option<&'a str>,
         objects: BoxStream<'a, Result<ListedObject>>,
-    ) -> BoxStream<'a, Result<LogObject>> {
+    ) -> BoxStream<'a, Result<BackupLogObject>> {
         let header = move |object: ListedObject| async move {
             Ok((object.clone(), self.header(object).await?))
         };
-        let check = move |(object, mut header): (ListedObject, Option<ObjectHeader>)| async move {
+        let check = move |(object, mut header): (ListedObject, Option<BackupObjectHeader>)| async move {
             let entry = header
                 .as_mut()
                 .and_then(|header| header.manifest.entry.take());
@@ -243,12 +247,12 @@ impl BackupRepository {
                 .zip(header)
             else {
                 return Ok(match object.obstacle {
-                    Some(_) => LogObject::Unreadable(object),
-                    None => LogObject::Foreign(unusable(&object)),
+                    Some(_) => BackupLogObject::Unreadable(object),
+                    None => BackupLogObject::Foreign(unusable(&object)),
                 });
             };
             let hash = self.check(&header).await?;
-            Ok(LogObject::Entry(entry.into(), header.into(), hash))
+            Ok(BackupLogObject::Entry(entry.into(), header.into(), hash))
         };
         objects
             .map_ok(header)
@@ -276,9 +280,9 @@ impl BackupRepository {
             let mut first = self.entries(None, self.log(&after).take(4).boxed());
             while let Some(logged) = first.try_next().await? {
                 match logged {
-                    LogObject::Entry(entry, ..) => return Ok(Some(entry.backup)),
-                    LogObject::Foreign(_) => is_empty = false,
-                    LogObject::Unreadable(object) => unreadable = Some(object),
+                    BackupLogObject::Entry(entry, ..) => return Ok(Some(entry.backup)),
+                    BackupLogObject::Foreign(_) => is_empty = false,
+                    BackupLogObject::Unreadable(object) => unreadable = Some(object),
                 }
             }
         }
@@ -289,7 +293,7 @@ impl BackupRepository {
                 .try_filter(|object| ready(object.obstacle.is_none()))
                 .take(4);
             return match self.entries(None, readable.boxed()).try_next().await? {
-                Some(LogObject::Entry(entry, ..)) => Ok(Some(entry.backup)),
+                Some(BackupLogObject::Entry(entry, ..)) => Ok(Some(entry.backup)),
                 _ => Err(Error::config(unusable(&object))
                     .during(format!("open the backup in {}", self.settings))),
             };
@@ -312,7 +316,7 @@ impl BackupRepository {
         &self,
         parts: &SnapshotParts,
         count: usize,
-    ) -> Result<Vec<(LogEntryManifest, String)>> {
+    ) -> Result<Vec<(BackupEntryManifest, String)>> {
         let mut found = Vec::new();
         self.walk_back(parts, count, |entry, hash| {
             found.push((entry, hash));
@@ -328,7 +332,7 @@ impl BackupRepository {
         &self,
         parts: &SnapshotParts,
         count: usize,
-        mut visit: impl FnMut(LogEntryManifest, String) -> bool,
+        mut visit: impl FnMut(BackupEntryManifest, String) -> bool,
     ) -> Result<()> {
         let Some(id) = self.id(parts).await? else {
             return Ok(());
@@ -345,7 +349,7 @@ impl BackupRepository {
                 .flat_map(|some| self.entries(Some(&id), stream::iter(some).map(Ok).boxed()))
                 .boxed();
             while let Some(logged) = entries.try_next().await? {
-                if let LogObject::Entry(entry, _, Some(hash)) = logged
+                if let BackupLogObject::Entry(entry, _, Some(hash)) = logged
                     && !visit(*entry, hash)
                 {
                     return Ok(());
@@ -370,18 +374,18 @@ impl BackupRepository {
     ///
     /// # Errors
     /// As [`BackupRepository::newest`].
-    pub async fn head(&self) -> Result<Option<LogEntryManifest>> {
+    pub async fn head(&self) -> Result<Option<BackupEntryManifest>> {
         Ok(self.hashed_head().await?.map(|(entry, _)| entry))
     }
 
-    pub(crate) async fn hashed_head(&self) -> Result<Option<(LogEntryManifest, String)>> {
+    pub(crate) async fn hashed_head(&self) -> Result<Option<(BackupEntryManifest, String)>> {
         Ok(self.recent(&self.parts().await?, 1).await?.pop())
     }
 
     /// Whether the bucket lists all parts of a series' `snapshot`, and the entries from there to the number `last`.
     pub(crate) async fn is_restorable(
         &self,
-        snapshot: Option<&SnapshotInfo>,
+        snapshot: Option<&CompleteBackupSnapshot>,
         last: u64,
     ) -> Result<bool> {
         let Some(snapshot) = snapshot else {
@@ -409,7 +413,7 @@ impl BackupRepository {
     pub(crate) async fn unbroken_since(
         &self,
         earliest: Timestamp,
-        newest: &SnapshotInfo,
+        newest: &CompleteBackupSnapshot,
     ) -> Result<Timestamp> {
         /// LIMIT: entries that are listed: those of a busy week. `verify` reads all.
         const SURVEYED: u64 = 60_000;
@@ -452,14 +456,14 @@ impl BackupRepository {
     ///
     /// # Errors
     /// Config, if the backup is for other keys. Those of the bucket.
-    pub async fn newest(&self) -> Result<Option<LogEntryManifest>> {
+    pub async fn newest(&self) -> Result<Option<BackupEntryManifest>> {
         self.newest_among(&self.parts().await?).await
     }
 
     pub(crate) async fn newest_among(
         &self,
         parts: &SnapshotParts,
-    ) -> Result<Option<LogEntryManifest>> {
+    ) -> Result<Option<BackupEntryManifest>> {
         let recent = self.recent(parts, RECENT).await?;
         Ok(recent
             .into_iter()
@@ -493,7 +497,7 @@ fn starts(parts: &SnapshotParts) -> BTreeSet<u64> {
         .collect()
 }
 
-/// Says why an object has no [`ObjectHeader`].
+/// Says why an object has no [`BackupObjectHeader`].
 pub(crate) fn unusable(object: &ListedObject) -> String {
     let what = match object.obstacle {
         Some(ObjectSkipReason::Archived) => "is archived, and must first be restored in its bucket",

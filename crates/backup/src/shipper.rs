@@ -11,14 +11,14 @@ use driftless_core::page_reader::any_row;
 use driftless_journal::pitr::SnapshotStore;
 use driftless_journal::relay::{CapturePause, JournalRelay, blocking};
 use driftless_journal::{
-    JournalDisk, JournalItemReader, JournalKeyring, JournalNote, JournalReader, JournalSnapshot,
-    ReadOutcome, SnapshotCoverage, snapshots,
+    JournalDisk, JournalEventRecord, JournalItemReader, JournalKeyring, JournalReadOutcome,
+    JournalReader, JournalSnapshot, SnapshotTableCoverage, snapshots,
 };
 use jiff::Timestamp;
 
 use crate::format::{
-    BrakeState, LastDurableChange, LogEntryManifest, OBJECT_BYTES, ReplayStart, SavedFile,
-    ShipperResumeState, SnapshotInfo,
+    BackedUpBrakeState, BackedUpFile, BackupEntryManifest, CompleteBackupSnapshot,
+    LastDurableChange, OBJECT_BYTES, ShipperResumeState, SnapshotReplayStart,
 };
 use crate::json_lines::BackupLineEncoder;
 use crate::uploader::BackupUploader;
@@ -36,7 +36,7 @@ const ROLL_UP_ENTRIES: u64 = 720;
 const ROLL_UP_BYTES: u64 = 16 << 10;
 
 /// What one round ships.
-pub struct ShipRound<'a> {
+pub struct ShippingRoundInput<'a> {
     /// The last frame that the brake has judged. By default, the journal's last one.
     pub through: Option<u64>,
     /// A time up to which these frames have every change.
@@ -44,12 +44,12 @@ pub struct ShipRound<'a> {
     /// The pauses of the capture.
     pub pauses: &'a [CapturePause],
     /// The cluster's files. Only those that have changed are shipped.
-    pub files: &'a [SavedFile],
+    pub files: &'a [BackedUpFile],
 }
 
 /// A period of which a restore can prove every moment.
 #[derive(Clone, Copy)]
-pub struct ShippedPeriod {
+pub struct BackedUpPeriod {
     /// Its first moment.
     pub earliest: Timestamp,
     /// Its last one.
@@ -61,7 +61,7 @@ pub struct JournalShipper {
     /// Writes its objects.
     pub uploader: BackupUploader,
     relay: Arc<JournalRelay>,
-    session: Option<Box<ShipSession>>,
+    session: Option<Box<JournalShippingSession>>,
     /// A frame that could not be read. A new series begins with the next snapshot after it.
     damaged: Option<u64>,
     /// Whether the next session must not continue a series.
@@ -71,13 +71,13 @@ pub struct JournalShipper {
     losses: u32,
 }
 
-struct ShipSession {
+struct JournalShippingSession {
     reader: JournalReader,
     /// The next entry, as far as it is known.
-    entry: LogEntryManifest,
+    entry: BackupEntryManifest,
     resume: ShipperResumeState,
     /// The files that this session has shipped.
-    files: Vec<SavedFile>,
+    files: Vec<BackedUpFile>,
     rounds: u32,
     /// The round from which on a proof is worth an entry of its own.
     proof_due: u32,
@@ -104,14 +104,14 @@ impl JournalShipper {
     /// Config, if the backup holds another cluster or is for other keys. Those of the journal and of the bucket.
     pub async fn ship(
         &mut self,
-        ShipRound {
+        ShippingRoundInput {
             through,
             complete,
             pauses,
             files,
-        }: ShipRound<'_>,
-        mut brake: impl FnMut(&mut BrakeState),
-    ) -> Result<Option<ShippedPeriod>> {
+        }: ShippingRoundInput<'_>,
+        mut brake: impl FnMut(&mut BackedUpBrakeState),
+    ) -> Result<Option<BackedUpPeriod>> {
         let mut open = self.session.take();
         if let Some(session) = &mut open
             && session.rounds.is_multiple_of(CHECK_ROUNDS)
@@ -155,7 +155,7 @@ impl JournalShipper {
                 Ok((session.read(items, number, through), session))
             })
             .await?;
-            let LogEntryFrames {
+            let BackupEntryFrames {
                 mut encoder,
                 snapshot,
                 is_last,
@@ -166,7 +166,7 @@ impl JournalShipper {
             if let Some((snapshot, start)) = snapshot {
                 Box::pin(self.snapshot(&mut session, snapshot, start)).await?;
             }
-            let ShipSession {
+            let JournalShippingSession {
                 entry,
                 resume,
                 files: shipped,
@@ -223,14 +223,18 @@ impl JournalShipper {
                     Err(self.uploader.refusal())
                 } else {
                     let period = session.entry.earliest.zip(session.entry.complete);
-                    Ok(period.map(|(earliest, complete)| ShippedPeriod { earliest, complete }))
+                    Ok(period.map(|(earliest, complete)| BackedUpPeriod { earliest, complete }))
                 };
             }
         }
     }
 
     /// Moves the beginning of the series past what was pruned, has expired or is missing.
-    async fn update_earliest(&mut self, entry: &mut LogEntryManifest, rounds: u32) -> Result<()> {
+    async fn update_earliest(
+        &mut self,
+        entry: &mut BackupEntryManifest,
+        rounds: u32,
+    ) -> Result<()> {
         let newest = entry.snapshot.as_ref();
         let Some((earliest, newest)) = entry
             .earliest
@@ -272,7 +276,7 @@ impl JournalShipper {
     }
 
     /// Continues this journal's series, or else begins one with its newest snapshot. `None` if it has no snapshot.
-    async fn connect(&mut self) -> Result<Option<Box<ShipSession>>> {
+    async fn connect(&mut self) -> Result<Option<Box<JournalShippingSession>>> {
         let Some(journal) = self.relay.journal() else {
             return Ok(None);
         };
@@ -320,7 +324,7 @@ impl JournalShipper {
                     .take()
                     .filter(|resume| resume.recipients == recipients)?;
                 let reader = resume.reader(&disk, &keys)?;
-                let entry = LogEntryManifest {
+                let entry = BackupEntryManifest {
                     index: last.index + 1,
                     brake: first.brake.clone(),
                     ..last
@@ -338,7 +342,7 @@ impl JournalShipper {
                     },
                 ),
             };
-            Ok(Some(Box::new(ShipSession {
+            Ok(Some(Box::new(JournalShippingSession {
                 reader,
                 entry,
                 resume,
@@ -353,16 +357,16 @@ impl JournalShipper {
     /// Ships a snapshot of the journal, and names it in the next entry.
     async fn snapshot(
         &mut self,
-        session: &mut ShipSession,
+        session: &mut JournalShippingSession,
         snapshot: JournalSnapshot,
-        start: ReplayStart,
+        start: SnapshotReplayStart,
     ) -> Result<()> {
         let disk = Arc::clone(session.reader.disk());
         let keys = session.reader.keys().clone();
         let pages = blocking("read the journal", move || {
             Ok((
                 SnapshotStore::open(&disk, &keys, snapshot, &[])?,
-                SnapshotCoverage::read(&disk, &keys, &snapshot)?,
+                SnapshotTableCoverage::read(&disk, &keys, &snapshot)?,
             ))
         })
         .await;
@@ -379,14 +383,14 @@ impl JournalShipper {
             Ok(cluster.is_some() || uploader.identity_key().is_none())
         })
         .await?;
-        let ShipSession { entry, resume, .. } = session;
+        let JournalShippingSession { entry, resume, .. } = session;
         resume.is_refused = !uploader.takes(&cluster);
         if !resume.is_refused {
             let time = commit_time(snapshot.ended_at).max(entry.latest);
             let time = time
                 .ok_or_else(|| Error::corrupt("cannot read the journal: a snapshot has no time"))?;
             let earliest = time.max(uploader.next_origin().declared.unwrap_or(time));
-            entry.snapshot = Some(SnapshotInfo {
+            entry.snapshot = Some(CompleteBackupSnapshot {
                 tables: coverage.differences,
                 ..uploader.snapshot(&pages, start, earliest).await?
             });
@@ -413,7 +417,7 @@ fn note_last_change(
 }
 
 /// Whether a restore would read too many entries to get to `entry`.
-fn needs_snapshot(entry: &LogEntryManifest) -> bool {
+fn needs_snapshot(entry: &BackupEntryManifest) -> bool {
     entry.snapshot.as_ref().is_none_or(|snapshot| {
         entry.index - snapshot.start.index >= ROLL_UP_ENTRIES.max(snapshot.bytes / ROLL_UP_BYTES)
     })
@@ -435,21 +439,21 @@ impl ShipperResumeState {
 }
 
 /// The frames of one entry.
-struct LogEntryFrames {
+struct BackupEntryFrames {
     encoder: BackupLineEncoder,
     /// A snapshot that has ended in the last frame.
-    snapshot: Option<(JournalSnapshot, ReplayStart)>,
+    snapshot: Option<(JournalSnapshot, SnapshotReplayStart)>,
     is_last: bool,
 }
 
-impl ShipSession {
+impl JournalShippingSession {
     /// Reads whole frames up to `through`, for an entry that will have at least this `number`.
     fn read(
         &mut self,
         items: Option<JournalItemReader>,
         number: u64,
         through: u64,
-    ) -> Result<LogEntryFrames> {
+    ) -> Result<BackupEntryFrames> {
         let Self {
             reader,
             resume,
@@ -464,7 +468,7 @@ impl ShipSession {
             loop {
                 batch.clear();
                 match reader.next(&mut batch, OBJECT_BYTES, frame.min(through))? {
-                    ReadOutcome::Run => {
+                    JournalReadOutcome::Run => {
                         encoder.changes(&batch, &mut resume.is_in_transaction);
                         if let Some((last_change, items)) =
                             resume.last_change.as_mut().zip(items.as_ref())
@@ -472,18 +476,20 @@ impl ShipSession {
                             note_last_change(last_change, &batch, items);
                         }
                     }
-                    ReadOutcome::Note(JournalNote::Began { .. }) => {
-                        resume.start = Some(ReplayStart {
+                    JournalReadOutcome::Note(JournalEventRecord::Began { .. }) => {
+                        resume.start = Some(SnapshotReplayStart {
                             number,
                             index: entry.index,
                             offset: encoder.restart(),
                         });
                     }
                     // Most roll-ups sum up heartbeats, which a backup does not have.
-                    ReadOutcome::Note(JournalNote::RolledUp { .. }) if !needs_snapshot(entry) => {
+                    JournalReadOutcome::Note(JournalEventRecord::RolledUp { .. })
+                        if !needs_snapshot(entry) =>
+                    {
                         resume.start = None
                     }
-                    ReadOutcome::Note(JournalNote::Ended {
+                    JournalReadOutcome::Note(JournalEventRecord::Ended {
                         whole, at, head, ..
                     }) => {
                         snapshot = reader
@@ -502,13 +508,15 @@ impl ShipSession {
                             });
                         }
                     }
-                    ReadOutcome::Note(JournalNote::Gap { .. }) => resume.is_at_gap = true,
-                    ReadOutcome::Note(_) | ReadOutcome::Page(_) => {}
-                    ReadOutcome::End | ReadOutcome::Torn(_) => break,
+                    JournalReadOutcome::Note(JournalEventRecord::Gap { .. }) => {
+                        resume.is_at_gap = true
+                    }
+                    JournalReadOutcome::Note(_) | JournalReadOutcome::Page(_) => {}
+                    JournalReadOutcome::End | JournalReadOutcome::Torn(_) => break,
                 }
             }
             if reader.sequence() < frame {
-                return Ok(LogEntryFrames {
+                return Ok(BackupEntryFrames {
                     encoder,
                     snapshot,
                     is_last: true,
@@ -517,7 +525,7 @@ impl ShipSession {
             resume.frame = frame;
             resume.salt = hex::encode(reader.salt());
         }
-        Ok(LogEntryFrames {
+        Ok(BackupEntryFrames {
             encoder,
             snapshot,
             is_last: false,

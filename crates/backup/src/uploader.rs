@@ -19,15 +19,16 @@ use uuid::Uuid;
 
 use crate::encryption::hash;
 use crate::format::{
-    BRANCHES, BackupOrigin, BrakeState, LogEntryManifest, OBJECT_BYTES, ReplayStart, SavedFile,
-    SnapshotInfo, entry_name, part_name, snapshot_name,
+    BRANCHES, BackedUpBrakeState, BackedUpFile, BackupEntryManifest, BackupOriginPipeline,
+    CompleteBackupSnapshot, OBJECT_BYTES, SnapshotReplayStart, entry_name, part_name,
+    snapshot_name,
 };
 use crate::json_lines::BackupLineEncoder;
-use crate::repository::{BackupRepository, LogObject, OBJECTS, RECENT};
+use crate::repository::{BackupLogObject, BackupRepository, OBJECTS, RECENT};
 
 /// Why a source at an address that the backup has not recorded may be production all the same.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ProductionClaim {
+pub enum ProductionSourceEvidence {
     /// Nothing says so.
     Unknown,
     /// Its replica follows it. That counts if the replica is a recorded site.
@@ -45,27 +46,27 @@ pub struct BackupUploader {
     /// The same, or this writer's branch of it.
     pub(crate) repository: BackupRepository,
     /// Set on a branch: the last entry of production.
-    trunk: Option<Box<LogEntryManifest>>,
+    trunk: Option<Box<BackupEntryManifest>>,
     /// What is known of the source.
-    pub standing: ProductionClaim,
+    pub standing: ProductionSourceEvidence,
     pub(crate) items: Option<JournalItemReader>,
-    origin: BackupOrigin,
+    origin: BackupOriginPipeline,
     /// The newest entry that this writer knows of, and its hash.
-    head: Option<(LogEntryManifest, String)>,
+    head: Option<(BackupEntryManifest, String)>,
 }
 
 impl BackupUploader {
     /// Creates a writer. `items` is `None` for other data than a cluster's state. Connects to nothing.
     pub fn new(
         repository: BackupRepository,
-        origin: BackupOrigin,
+        origin: BackupOriginPipeline,
         items: Option<JournalItemReader>,
     ) -> Self {
         Self {
             production: repository.clone(),
             repository,
             trunk: None,
-            standing: ProductionClaim::Unknown,
+            standing: ProductionSourceEvidence::Unknown,
             items,
             origin,
             head: None,
@@ -80,9 +81,9 @@ impl BackupUploader {
     pub async fn back_up(
         &mut self,
         store: &dyn RowStore,
-        files: &[SavedFile],
-        judge: impl FnOnce(&mut BrakeState, Timestamp),
-    ) -> Result<SnapshotInfo> {
+        files: &[BackedUpFile],
+        judge: impl FnOnce(&mut BackedUpBrakeState, Timestamp),
+    ) -> Result<CompleteBackupSnapshot> {
         self.connect().await?;
         // A reader asks in whole microseconds.
         let time = commit_time(Timestamp::now().as_microsecond()).unwrap_or_default();
@@ -95,8 +96,8 @@ impl BackupUploader {
             .as_ref()
             .zip(self.origin.sites.first())
             .is_some_and(|((head, _), source)| !head.origin.sites.contains(source));
-        if has_moved || self.standing == ProductionClaim::Restored {
-            entry.brake = BrakeState::default();
+        if has_moved || self.standing == ProductionSourceEvidence::Restored {
+            entry.brake = BackedUpBrakeState::default();
             entry.last_change = None;
             entry.last_on_demand = None;
         }
@@ -117,7 +118,7 @@ impl BackupUploader {
         if is_wiped || !self.takes(&cluster) {
             return Err(self.refusal());
         }
-        let start = ReplayStart {
+        let start = SnapshotReplayStart {
             number: self.next_number(),
             index: 0,
             offset: 0,
@@ -140,7 +141,7 @@ impl BackupUploader {
     }
 
     /// Finds the end of this writer's chain. Returns its last entries, the newest first.
-    pub(crate) async fn connect(&mut self) -> Result<Vec<LogEntryManifest>> {
+    pub(crate) async fn connect(&mut self) -> Result<Vec<BackupEntryManifest>> {
         self.repository = self.production.clone();
         self.trunk = None;
         let mut recent = self.read_end().await?;
@@ -170,7 +171,7 @@ impl BackupUploader {
         Ok(recent)
     }
 
-    async fn read_end(&mut self) -> Result<Vec<LogEntryManifest>> {
+    async fn read_end(&mut self) -> Result<Vec<BackupEntryManifest>> {
         self.repository.store.make().await?;
         let parts = self.repository.parts().await?;
         let recent = self.repository.recent(&parts, RECENT).await?;
@@ -192,10 +193,10 @@ impl BackupUploader {
         head.origin.sites.contains(source)
             || matches!(
                 self.standing,
-                ProductionClaim::Declared | ProductionClaim::Restored
+                ProductionSourceEvidence::Declared | ProductionSourceEvidence::Restored
             )
             || (self.shares_a_site()
-                && (begins_timeline || self.standing == ProductionClaim::Followed))
+                && (begins_timeline || self.standing == ProductionSourceEvidence::Followed))
     }
 
     fn shares_a_site(&self) -> bool {
@@ -228,7 +229,7 @@ impl BackupUploader {
     }
 
     /// Returns the origin of the next entry. What this writer's file does not name stays as it was.
-    pub(crate) fn next_origin(&self) -> BackupOrigin {
+    pub(crate) fn next_origin(&self) -> BackupOriginPipeline {
         let mut origin = self.origin.clone();
         let Some(known) = self.head.as_ref().map(|(head, _)| head.origin.clone()) else {
             return origin;
@@ -249,18 +250,18 @@ impl BackupUploader {
 
     /// Returns the first entry of a new series. The last change and what the brake has decided hold across series,
     /// until an operator begins another timeline.
-    pub(crate) fn new_series(&self) -> LogEntryManifest {
+    pub(crate) fn new_series(&self) -> BackupEntryManifest {
         let head = self
             .head
             .as_ref()
             .filter(|_| self.timelines().is_none_or(|(ours, newest)| ours == newest))
             .map(|(head, _)| head);
-        LogEntryManifest {
+        BackupEntryManifest {
             series: Uuid::new_v4().to_string(),
             brake: head.map(|head| head.brake.clone()).unwrap_or_default(),
             last_change: head.and_then(|head| head.last_change.clone()),
             last_on_demand: head.and_then(|head| head.last_on_demand),
-            ..LogEntryManifest::default()
+            ..BackupEntryManifest::default()
         }
     }
 
@@ -345,9 +346,9 @@ impl BackupUploader {
     pub(crate) async fn snapshot(
         &self,
         store: &dyn RowStore,
-        start: ReplayStart,
+        start: SnapshotReplayStart,
         time: Timestamp,
-    ) -> Result<SnapshotInfo> {
+    ) -> Result<CompleteBackupSnapshot> {
         let name = snapshot_name(start.number, time, Uuid::new_v4().as_fields().0);
         let (sender, mut receiver) = mpsc::channel(1);
         let parts = stream::poll_fn(move |context| receiver.poll_recv(context)).enumerate();
@@ -358,7 +359,7 @@ impl BackupUploader {
         let (items, bytes) = parts
             .iter()
             .fold((0, 0), |all, part| (all.0 + part.0, all.1 + part.1));
-        Ok(SnapshotInfo {
+        Ok(CompleteBackupSnapshot {
             name,
             time,
             items,
@@ -396,7 +397,7 @@ impl BackupUploader {
     /// Writes `entry` under the next free number.
     pub(crate) async fn append(
         &mut self,
-        mut entry: LogEntryManifest,
+        mut entry: BackupEntryManifest,
         lines: Vec<u8>,
     ) -> Result<()> {
         let lines = Arc::new(lines);
@@ -452,7 +453,7 @@ impl BackupUploader {
                 .await?
                 .ok_or_else(conflict)?
             {
-                LogObject::Entry(other, _, Some(found)) => {
+                BackupLogObject::Entry(other, _, Some(found)) => {
                     let is_own = other.series == entry.series;
                     let is_same = found == hash;
                     self.head = Some((*other, found));
@@ -491,7 +492,7 @@ impl BackupRepository {
             return Ok(false);
         }
 
-        let origin = BackupOrigin {
+        let origin = BackupOriginPipeline {
             timeline: Some(Box::new(claim.clone())),
             sites,
             ..head.origin.clone()
@@ -537,10 +538,10 @@ async fn scan(store: &dyn RowStore, parts: mpsc::Sender<Vec<ChangeBatch>>) -> Re
 #[cfg(test)]
 mod tests {
     use driftless_objects::layout::ObjectLayout;
-    use driftless_objects::settings::ObjectSideSettings;
+    use driftless_objects::settings::ObjectEndpointSettings;
     use serde_json::json;
 
-    use super::super::{BackupKeyring, RestoreWindow, WindowFit};
+    use super::super::{BackupKeyring, RestoreWindow, RestoreWindowTolerance};
     use super::*;
 
     fn claim(id: u64, supersedes: &[u64]) -> PrimaryClaim {
@@ -554,7 +555,7 @@ mod tests {
         let uri = format!("file://{}", folder.display());
         let keys = BackupKeyring::of_identities(BackupKeyring::generate().0.reveal()).unwrap();
         BackupRepository::open(
-            ObjectSideSettings::parse(&uri, ObjectLayout::Backup).unwrap(),
+            ObjectEndpointSettings::parse(&uri, ObjectLayout::Backup).unwrap(),
             keys,
         )
         .unwrap()
@@ -562,14 +563,14 @@ mod tests {
 
     /// Writes a series of one entry, with an empty snapshot of the given `time`.
     async fn write_series(repository: &BackupRepository, time: Timestamp, complete: Timestamp) {
-        let origin = BackupOrigin {
+        let origin = BackupOriginPipeline {
             backend: "sqlite".to_owned(),
-            ..BackupOrigin::default()
+            ..BackupOriginPipeline::default()
         };
         let mut writer = BackupUploader::new(repository.clone(), origin, None);
         writer.connect().await.unwrap();
 
-        let start = ReplayStart {
+        let start = SnapshotReplayStart {
             number: writer.next_number(),
             index: 0,
             offset: 0,
@@ -577,14 +578,14 @@ mod tests {
         let name = snapshot_name(start.number, time, 0);
         writer.part(part_name(&name, 0), Vec::new()).await.unwrap();
 
-        let snapshot = SnapshotInfo {
+        let snapshot = CompleteBackupSnapshot {
             name,
             time,
             start,
             parts: 1,
-            ..SnapshotInfo::default()
+            ..CompleteBackupSnapshot::default()
         };
-        let entry = LogEntryManifest {
+        let entry = BackupEntryManifest {
             snapshot: Some(snapshot),
             complete: Some(complete),
             ..writer.new_series()
@@ -602,7 +603,11 @@ mod tests {
         write_series(&repository, second(0), second(12)).await;
         write_series(&repository, second(10), second(10)).await;
 
-        let download = repository.download(None, RestoreWindow::at(second(11)), WindowFit::Exact);
+        let download = repository.download(
+            None,
+            RestoreWindow::at(second(11)),
+            RestoreWindowTolerance::Exact,
+        );
         assert_eq!(download.await.unwrap().complete(), Some(second(12)));
     }
 
@@ -610,7 +615,8 @@ mod tests {
     async fn the_last_entry_names_each_timeline_that_none_has_superseded() {
         let folder = tempfile::tempdir().unwrap();
         let repository = repository_in(folder.path());
-        let mut first = BackupUploader::new(repository.clone(), BackupOrigin::default(), None);
+        let mut first =
+            BackupUploader::new(repository.clone(), BackupOriginPipeline::default(), None);
         first.connect().await.unwrap();
         first.append(first.new_series(), Vec::new()).await.unwrap();
 

@@ -8,20 +8,20 @@ use serde::{Deserialize, Serialize};
 use crate::model::{RowChange, SourceTable, UnixMicros};
 
 /// Says which rows of a sink no pipeline may change or remove.
-pub trait AppendOnly: Send + Sync {
+pub trait AppendOnlyPolicy: Send + Sync {
     /// Whether this table of the source is the log.
     fn covers(&self, table: &SourceTable) -> bool;
 
     /// Returns the age of a `row` of the sink at the time `now`.
-    fn age(&self, row: RowChange<'_>, now: UnixMicros) -> EventAge;
+    fn age(&self, row: RowChange<'_>, now: UnixMicros) -> EventRetentionStage;
 
     /// Whether the sink must keep its `row`, which belongs to this `table` of the source, as it is.
     fn protects(&self, table: &SourceTable, row: RowChange<'_>, now: UnixMicros) -> bool {
-        self.covers(table) && self.age(row, now) != EventAge::Expired
+        self.covers(table) && self.age(row, now) != EventRetentionStage::Expired
     }
 
     /// Whether the source must have the event in `row` throughout a comparison that begins at `now`. The row has the
-    /// [sink's own key](AppendOnly::sink_key).
+    /// [sink's own key](AppendOnlyPolicy::sink_key).
     fn is_owed(&self, row: RowChange<'_>, now: UnixMicros) -> bool;
 
     /// Returns the key under which the sink stores the source's row with this `key`.
@@ -39,7 +39,7 @@ pub trait AppendOnly: Send + Sync {
 
 /// How far an event is through its retention.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum EventAge {
+pub enum EventRetentionStage {
     /// Both sides must keep it.
     Current,
     /// The source may delete it, but the replica keeps it longer.
@@ -63,7 +63,7 @@ pub struct TamperAlarm {
 
 /// What the last comparison of both logs has found. It has raised the alarm once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LogComparison {
+pub struct AuditLogComparison {
     /// The id of the source's timeline.
     pub timeline: u64,
     /// The events that the source lacks, or has changed.

@@ -11,13 +11,13 @@ use crate::model::{ChangeBatch, Checkpoint};
 use crate::source::{BoxedFuture, ChangeStream};
 
 /// Passes the batches of a background task to the engine.
-pub struct TaskTail {
+pub struct BackgroundChangeStream {
     batches: mpsc::Receiver<Result<ChangeBatch>>,
     task: JoinSet<()>,
     at_end: Box<dyn Fn() + Send + Sync>,
 }
 
-impl TaskTail {
+impl BackgroundChangeStream {
     /// Calls `follow` with a channel for batches, and runs the returned future as a task. Dropping the tail aborts the
     /// task and calls `at_end`.
     pub fn start<F>(
@@ -38,7 +38,7 @@ impl TaskTail {
     }
 }
 
-impl ChangeStream for TaskTail {
+impl ChangeStream for BackgroundChangeStream {
     fn next(&mut self) -> BoxedFuture<'_, ChangeBatch> {
         Box::pin(async {
             let ended = || Error::bug("cannot follow a source: the task that reads it has ended");
@@ -52,7 +52,7 @@ impl ChangeStream for TaskTail {
     }
 }
 
-impl Drop for TaskTail {
+impl Drop for BackgroundChangeStream {
     fn drop(&mut self) {
         self.task.abort_all();
         (self.at_end)();

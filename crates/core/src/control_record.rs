@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::append_only::{LogComparison, TamperAlarm};
+use crate::append_only::{AuditLogComparison, TamperAlarm};
 use crate::error::{Error, Result};
 use crate::model::{BrakeHold, OwnerId, versioned_document};
 use crate::source::BoxedFuture;
@@ -14,19 +14,19 @@ use crate::source::BoxedFuture;
 /// LIMIT: each partition of a topic may write at the same moment, and one succeeds in each round.
 const ROUNDS: u32 = 64;
 
-/// The [`Error::code`] with which a standby server refuses [`ControlStore::load`]: its record may be
+/// The [`Error::code`] with which a standby server refuses [`ControlRecordStore::load`]: its record may be
 /// old. It is the SQLSTATE `read_only_sql_transaction`.
 pub const STANDBY: &str = "25006";
 
 /// Stores the control record of a destination: a few kilobytes of JSON. A destination without one cannot be promoted.
-pub trait ControlStore: Send + Sync {
-    /// Returns the text that the last successful [`ControlStore::swap`] of any process has stored. Creates nothing.
+pub trait ControlRecordStore: Send + Sync {
+    /// Returns the text that the last successful [`ControlRecordStore::swap`] of any process has stored. Creates nothing.
     fn load(&self) -> BoxedFuture<'_, Option<String>>;
 
     /// Durably stores `new` if the stored text is `seen`, in one step. Otherwise changes nothing, and returns false.
     fn swap<'a>(&'a self, seen: Option<&'a str>, new: &'a str) -> BoxedFuture<'a, bool>;
 
-    /// Fails if the destination would refuse a [`ControlStore::swap`], and changes no record. By default, tries a swap
+    /// Fails if the destination would refuse a [`ControlRecordStore::swap`], and changes no record. By default, tries a swap
     /// whose condition cannot hold: no stored text is empty.
     fn check_writable(&self) -> BoxedFuture<'_, ()> {
         Box::pin(async { self.swap(Some(""), "").await.map(drop) })
@@ -47,7 +47,7 @@ pub struct ControlRecord {
     pub receipts: BTreeMap<String, serde_json::Value>,
     /// Who works on this destination, where no claim says so.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub lease: Option<ControlLease>,
+    pub lease: Option<CaptureOwnerLease>,
     /// The pipelines whose changes the brake holds, by name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub holds: BTreeMap<String, BrakeHold>,
@@ -56,7 +56,7 @@ pub struct ControlRecord {
     pub alarms: BTreeMap<String, TamperAlarm>,
     /// The last comparison of each audit pipeline that `run` watches.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub compared: BTreeMap<String, LogComparison>,
+    pub compared: BTreeMap<String, AuditLogComparison>,
     /// The text from which the record was decoded.
     #[serde(skip)]
     seen: Option<String>,
@@ -65,14 +65,14 @@ pub struct ControlRecord {
 /// Names the process that captures a primary without a replica, or the command that has taken a
 /// replica's pipelines.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ControlLease {
+pub struct CaptureOwnerLease {
     /// The text of its [`OwnerId`].
     pub owner: String,
     /// Each renewal raises it. Others see by their own clocks how long it stays the same.
     renewals: u64,
 }
 
-impl ControlLease {
+impl CaptureOwnerLease {
     /// Returns the lease of `owner` that follows `earlier`.
     pub fn renewed(earlier: Option<&Self>, owner: &OwnerId) -> Self {
         Self {
@@ -87,7 +87,7 @@ impl ControlRecord {
     ///
     /// # Errors
     /// If the destination does not answer, and those of [`versioned_document::decode`].
-    pub async fn read(store: &dyn ControlStore) -> Result<Self> {
+    pub async fn read(store: &dyn ControlRecordStore) -> Result<Self> {
         let Some(text) = store.load().await? else {
             return Ok(Self::default());
         };
@@ -105,7 +105,7 @@ impl ControlRecord {
     /// # Errors
     /// Those of `edit`. If the destination does not answer, or if other processes keep writing.
     pub async fn edit<T>(
-        store: &dyn ControlStore,
+        store: &dyn ControlRecordStore,
         edit: impl Fn(&mut Self) -> Result<T> + Sync,
     ) -> Result<T> {
         for _ in 0..ROUNDS {
@@ -125,7 +125,7 @@ impl ControlRecord {
     /// # Errors
     /// If the destination does not answer, or if other processes keep writing the record.
     pub async fn edit_hold(
-        store: &dyn ControlStore,
+        store: &dyn ControlRecordStore,
         pipeline: &str,
         edit: impl Fn(Option<BrakeHold>) -> Option<BrakeHold> + Sync,
     ) -> Result<Option<BrakeHold>> {
@@ -141,7 +141,7 @@ impl ControlRecord {
     /// # Errors
     /// Those of [`ControlRecord::edit_hold`] and of `check_claim`.
     pub async fn edit_hold_as_owner<F: Future<Output = Result<()>>>(
-        store: &dyn ControlStore,
+        store: &dyn ControlRecordStore,
         pipeline: &str,
         check_claim: impl Fn() -> F + Sync,
         edit: impl Fn(Option<BrakeHold>) -> Option<BrakeHold> + Sync,
@@ -168,7 +168,7 @@ impl ControlRecord {
     ///
     /// # Errors
     /// If the destination does not answer.
-    pub async fn fence_holds(store: &dyn ControlStore) -> Result<()> {
+    pub async fn fence_holds(store: &dyn ControlRecordStore) -> Result<()> {
         // If this swap loses, another one has raised the version, which does as well.
         Self::read(store).await?.swap(store).await.map(drop)
     }
@@ -177,7 +177,7 @@ impl ControlRecord {
     ///
     /// # Errors
     /// Transient, if another process has written it since, or if the destination does not answer.
-    pub async fn write(self, store: &dyn ControlStore) -> Result<()> {
+    pub async fn write(self, store: &dyn ControlRecordStore) -> Result<()> {
         if self.swap(store).await? {
             Ok(())
         } else {
@@ -190,7 +190,7 @@ impl ControlRecord {
     /// # Errors
     /// Those of [`ControlRecord::edit_hold`].
     pub async fn raise_alarm(
-        store: &dyn ControlStore,
+        store: &dyn ControlRecordStore,
         pipeline: &str,
         attempts: TamperAlarm,
     ) -> Result<TamperAlarm> {
@@ -202,7 +202,7 @@ impl ControlRecord {
         .await
     }
 
-    async fn swap(mut self, store: &dyn ControlStore) -> Result<bool> {
+    async fn swap(mut self, store: &dyn ControlRecordStore) -> Result<bool> {
         self.version = self.version.wrapping_add(1);
         store
             .swap(self.seen.as_deref(), &versioned_document::encode(&self))

@@ -20,7 +20,7 @@ pub const FAR: UnixMicros = 7_000_000_000_000_000;
 
 /// How a put is sent to the sink.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ConversionResult {
+pub enum RowConversionResult {
     /// The put is sent unchanged.
     AsIs,
     /// The put is sent with a new body, which [`RowConverter::translate`] has appended to `out`.
@@ -75,7 +75,7 @@ pub trait RowConverter: Send + Sync {
         row: RowChange<'_>,
         now: UnixMicros,
         out: &mut Vec<u8>,
-    ) -> Result<ConversionResult>;
+    ) -> Result<RowConversionResult>;
 
     /// Completes `patch` from `older`, which is an earlier version of the same row in the source's encoding. Appends
     /// the result to `out`. Returns true if the result is a whole body, so that the patch becomes a put.

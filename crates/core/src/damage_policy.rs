@@ -15,7 +15,7 @@ pub type VitalItems = BTreeMap<Vec<u8>, Vec<u8>>;
 
 /// What a put or a patch makes of its item.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ItemWeight {
+pub enum ItemImportance {
     /// Its deletion counts toward the brake's threshold.
     Counted,
     /// Its deletion never trips the brake. It only shows when a disaster began.
@@ -31,14 +31,14 @@ pub trait DamagePolicy: Send + Sync {
         (!row.table.is_pseudo()).then_some(&row.table.name)
     }
 
-    /// Whether any item of `class` can be [counted](ItemWeight::Counted).
+    /// Whether any item of `class` can be [counted](ItemImportance::Counted).
     fn counts(&self, _class: &str) -> bool {
         true
     }
 
     /// Returns the weight that a put or a patch gives its item; `None` if the patch does not say.
-    fn weight(&self, _row: RowChange<'_>, _from_sink: bool) -> Option<ItemWeight> {
-        Some(ItemWeight::Counted)
+    fn weight(&self, _row: RowChange<'_>, _from_sink: bool) -> Option<ItemImportance> {
+        Some(ItemImportance::Counted)
     }
 
     /// Returns the groups of classes that must each keep one counted item, whatever the threshold.
@@ -63,7 +63,7 @@ pub trait DamagePolicy: Send + Sync {
     }
 
     /// Returns what tells whether a source that went back in time has lost anything. Without it, each has.
-    fn rollback_policy(&self) -> Option<&dyn RollbackPolicy> {
+    fn rollback_policy(&self) -> Option<&dyn RollbackLossPolicy> {
         None
     }
 
@@ -90,7 +90,7 @@ pub trait DamagePolicy: Send + Sync {
 }
 
 /// Compares the content of a source that went back in time with that of its replica.
-pub trait RollbackPolicy: Send + Sync {
+pub trait RollbackLossPolicy: Send + Sync {
     /// Whether it is a loss if the other side lacks `row`, or differs in it.
     fn is_lasting(&self, row: RowChange<'_>, from_sink: bool) -> bool;
 
@@ -108,16 +108,16 @@ pub trait RollbackPolicy: Send + Sync {
 }
 
 /// The policy for the rows of any application: each counts, unless this converter finds an expiry in it.
-pub struct RawPolicy(pub Arc<dyn RowConverter>);
+pub struct RawDamagePolicy(pub Arc<dyn RowConverter>);
 
-impl DamagePolicy for RawPolicy {
-    fn weight(&self, row: RowChange<'_>, from_sink: bool) -> Option<ItemWeight> {
+impl DamagePolicy for RawDamagePolicy {
+    fn weight(&self, row: RowChange<'_>, from_sink: bool) -> Option<ItemImportance> {
         let stays =
             row.op == ChangeOp::Patch || matches!(self.0.expires(row, from_sink), Ok(false));
         Some(if stays {
-            ItemWeight::Counted
+            ItemImportance::Counted
         } else {
-            ItemWeight::Void
+            ItemImportance::Void
         })
     }
 }

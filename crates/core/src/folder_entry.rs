@@ -24,18 +24,18 @@ const SEARCH: OFlags = OFlags::PATH;
 const SEARCH: OFlags = OFlags::RDONLY;
 
 /// A name in an open folder. No file of that name has to exist.
-pub struct FolderEntry {
+pub struct SymlinkSafePath {
     folder: OwnedFd,
     name: String,
 }
 
-impl FolderEntry {
+impl SymlinkSafePath {
     /// Finds `name`, whose parts are separated by `/`, below `root`. Only `root` may be a link.
     pub fn find(root: &Path, name: &str) -> io::Result<Self> {
         Self::walk(root, name, false)
     }
 
-    /// Like [`FolderEntry::find`], but creates the folders that are missing.
+    /// Like [`SymlinkSafePath::find`], but creates the folders that are missing.
     pub fn make(root: &Path, name: &str) -> io::Result<Self> {
         if let (false, Some(parent), Some(last)) =
             (root.try_exists()?, root.parent(), root.file_name())

@@ -8,13 +8,13 @@
 
 use crate::error::{Error, Result};
 use crate::model::{
-    Checkpoint, CheckpointEntry, LaneClaim, LaneRecord, PartitionId, PipelineId, PipelineRecord,
+    Checkpoint, CheckpointMarker, LaneClaim, LaneRecord, PartitionId, PipelineId, PipelineRecord,
     Position, TopicPartition, bucket,
 };
 
 /// What a sink's records say about a lane that a process wants to claim.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum LaneState {
+enum LaneOwnershipState {
     /// The sink has no record of the lane.
     Missing,
     /// The lane was created when the number of lanes changed, and has not been claimed since. Any claim may take it.
@@ -34,21 +34,21 @@ enum LaneState {
 /// Fenced, if another process has claimed the lane, or deleted its record, since the claimer read that record.
 /// Transient, if the claim requires an idle lane, but the owner has committed again. Bug, if the pipeline does not have
 /// this lane.
-fn admit(claim: &LaneClaim, lane: LaneState) -> Result<()> {
+fn admit(claim: &LaneClaim, lane: LaneOwnershipState) -> Result<()> {
     let refused = |what: &str| format!("cannot {claim}: {what}");
     if claim.lane >= claim.scope.lanes {
         return Err(Error::bug(refused("the pipeline has no such lane")));
     }
     let seen_epoch = claim.seen_epoch.unwrap_or(0);
     match lane {
-        LaneState::Missing if seen_epoch != 0 => Err(Error::fenced(refused(
+        LaneOwnershipState::Missing if seen_epoch != 0 => Err(Error::fenced(refused(
             "the lane's record was deleted in the meantime",
         ))),
-        LaneState::Missing | LaneState::New => Ok(()),
-        LaneState::Claimed { epoch, .. } if epoch != seen_epoch => Err(Error::fenced(refused(
-            "another process has claimed the lane",
-        ))),
-        LaneState::Claimed { number, .. }
+        LaneOwnershipState::Missing | LaneOwnershipState::New => Ok(()),
+        LaneOwnershipState::Claimed { epoch, .. } if epoch != seen_epoch => Err(Error::fenced(
+            refused("another process has claimed the lane"),
+        )),
+        LaneOwnershipState::Claimed { number, .. }
             if claim
                 .seen_commit
                 .is_some_and(|seen_commit| seen_commit != number) =>
@@ -57,7 +57,7 @@ fn admit(claim: &LaneClaim, lane: LaneState) -> Result<()> {
                 "the lane's current owner is still committing",
             )))
         }
-        LaneState::Claimed { .. } => Ok(()),
+        LaneOwnershipState::Claimed { .. } => Ok(()),
     }
 }
 
@@ -167,12 +167,12 @@ impl LaneTakeover {
             .get(usize::from(claim.lane))
             .filter(|lane| lane.epoch > 0)
         {
-            Some(lane) => LaneState::Claimed {
+            Some(lane) => LaneOwnershipState::Claimed {
                 epoch: lane.epoch,
                 number: lane.number,
             },
-            None if record.floor > 0 => LaneState::New,
-            None => LaneState::Missing,
+            None if record.floor > 0 => LaneOwnershipState::New,
+            None => LaneOwnershipState::Missing,
         };
         admit(claim, state)?;
         let resets = replaced || record.scope.lanes != claim.scope.lanes;
@@ -205,14 +205,14 @@ impl LaneTakeover {
 /// Returns the checkpoint of lanes that were reset. Keys may be in other lanes now, so it has no positions, and the
 /// next session resyncs. It keeps what is known of the replica as a whole, such as its source and its generation.
 fn after_reset(mut frontier: Checkpoint, replaced: bool) -> Checkpoint {
-    use CheckpointEntry::{Ended, Range, Replaced, Reset, Scope, Table};
+    use CheckpointMarker::{Ended, Range, Replaced, Reset, Scope, Table};
     // A pipeline without positions has written nothing that could be lost.
     if replaced && !frontier.is_empty() {
         frontier.advance(&Replaced.id(), &Position::End);
     }
     frontier.retain(|name| {
         !matches!(
-            CheckpointEntry::of(name),
+            CheckpointMarker::of(name),
             None | Some(Range(..) | Scope(_) | Table(_) | Ended(_))
         )
     });
@@ -227,14 +227,14 @@ pub fn slot_of(partition: &PartitionId, slots: usize) -> usize {
 
 /// Whether a commit is the next one of its lane, or was already applied (invariant 2 in ARCHITECTURE.md).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum CommitState {
+pub enum CommitSequenceState {
     /// The commit is the next one.
     Next,
     /// An earlier attempt of this commit was applied, and perhaps later commits too.
     Landed,
 }
 
-impl CommitState {
+impl CommitSequenceState {
     /// Classifies the commit `number`. `record` is the number of the last applied commit, as the sink has stored it.
     /// `sent` is the highest commit number that the engine has passed to this writer since the claim.
     ///
@@ -264,7 +264,7 @@ impl CommitState {
 mod tests {
     use super::*;
     use crate::error::ErrorKind;
-    use crate::model::{OwnerId, PipelineScope};
+    use crate::model::{OwnerId, StoredPipelineSettings};
 
     fn claim(
         lane: u16,
@@ -274,7 +274,7 @@ mod tests {
     ) -> LaneClaim {
         let pipeline = PipelineId::new("s");
         let owner = OwnerId("me".into());
-        let scope = PipelineScope {
+        let scope = StoredPipelineSettings {
             layout: "items".into(),
             extent: String::new(),
             lanes,
@@ -293,19 +293,19 @@ mod tests {
 
     #[test]
     fn claim_needs_the_lane_as_it_was_read() {
-        let claimed = |epoch, number| LaneState::Claimed { epoch, number };
+        let claimed = |epoch, number| LaneOwnershipState::Claimed { epoch, number };
         let cases = [
-            (0, None, None, LaneState::Missing, None),
-            (0, None, None, LaneState::New, None),
+            (0, None, None, LaneOwnershipState::Missing, None),
+            (0, None, None, LaneOwnershipState::New, None),
             (0, None, None, claimed(1, 0), Some(ErrorKind::Fenced)),
             (
                 0,
                 Some(3),
                 None,
-                LaneState::Missing,
+                LaneOwnershipState::Missing,
                 Some(ErrorKind::Fenced),
             ),
-            (0, Some(3), None, LaneState::New, None),
+            (0, Some(3), None, LaneOwnershipState::New, None),
             (0, Some(3), None, claimed(3, 7), None),
             (0, Some(3), None, claimed(4, 7), Some(ErrorKind::Fenced)),
             (0, Some(3), Some(7), claimed(3, 7), None),
@@ -316,7 +316,13 @@ mod tests {
                 claimed(3, 8),
                 Some(ErrorKind::Transient),
             ),
-            (2, None, None, LaneState::Missing, Some(ErrorKind::Bug)),
+            (
+                2,
+                None,
+                None,
+                LaneOwnershipState::Missing,
+                Some(ErrorKind::Bug),
+            ),
         ];
         for (lane, seen_epoch, seen_commit, state, expected) in cases {
             let refused = admit(&claim(lane, 2, seen_epoch, seen_commit), state)
@@ -390,7 +396,7 @@ mod tests {
             1
         );
         let other = PipelineRecord {
-            scope: PipelineScope {
+            scope: StoredPipelineSettings {
                 layout: "raw".into(),
                 ..record(&[1]).scope
             },
@@ -506,20 +512,22 @@ mod tests {
     fn commit_number_in_the_record_tells_whether_it_landed() {
         for (record, number, sent) in [(4, 5, 5), (4, 5, 8), (0, 1, 1)] {
             assert_eq!(
-                CommitState::of(record, number, sent).unwrap(),
-                CommitState::Next
+                CommitSequenceState::of(record, number, sent).unwrap(),
+                CommitSequenceState::Next
             );
         }
         for (record, number, sent) in [(5, 5, 5), (7, 5, 8), (8, 5, 8)] {
             assert_eq!(
-                CommitState::of(record, number, sent).unwrap(),
-                CommitState::Landed
+                CommitSequenceState::of(record, number, sent).unwrap(),
+                CommitSequenceState::Landed
             );
         }
         for (record, number, sent) in [(6, 5, 5), (9, 5, 8), (3, 5, 5), (0, 2, 2), (u64::MAX, 5, 8)]
         {
             assert_eq!(
-                CommitState::of(record, number, sent).unwrap_err().kind(),
+                CommitSequenceState::of(record, number, sent)
+                    .unwrap_err()
+                    .kind(),
                 ErrorKind::Bug,
                 "{record} {number} {sent}"
             );

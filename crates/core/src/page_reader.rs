@@ -5,7 +5,9 @@ use std::sync::Arc;
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
 
 use crate::error::Result;
-use crate::model::{ChangeBatch, PartitionId, Position, PositionStepping, RowChange, SourceTable};
+use crate::model::{
+    ChangeBatch, PartitionId, Position, PositionDerivation, RowChange, SourceTable,
+};
 use crate::store::{RowStore, ScanRange};
 
 /// Reads the pages of one range, one after the other.
@@ -51,7 +53,7 @@ impl<'a> PageReader<'a> {
         page.begin(
             &PartitionId::new("!repair"),
             self.after.clone(),
-            PositionStepping::Key,
+            PositionDerivation::Key,
         );
         let page = self
             .store

@@ -52,7 +52,7 @@ pub trait Sink: Send + Sync {
     /// return, no commit of the previous owner is in flight.
     ///
     /// [`crate::ledger::LaneTakeover`] decides what the claim changes. If the copied data is gone but the checkpoints
-    /// remain, the sink adds [`crate::model::CheckpointEntry::Replaced`] to the checkpoint of each lane.
+    /// remain, the sink adds [`crate::model::CheckpointMarker::Replaced`] to the checkpoint of each lane.
     fn claim<'a>(
         &'a self,
         claim: &'a LaneClaim,
@@ -101,7 +101,7 @@ pub trait Sink: Send + Sync {
     /// table, or has added a column that lacks the source's values. Changes nothing.
     ///
     /// A sink that creates its tables in [`Sink::claim`] reports such a loss with
-    /// [`crate::model::CheckpointEntry::Replaced`] instead.
+    /// [`crate::model::CheckpointMarker::Replaced`] instead.
     fn lost<'a>(&'a self, _tables: &'a [Arc<SourceTable>]) -> BoxedFuture<'a, Vec<String>> {
         Box::pin(async { Ok(Vec::new()) })
     }
@@ -136,7 +136,7 @@ pub trait SinkWriter: Send {
     /// Makes three things durable in one step, all or nothing: the staged changes, the commit's own changes, and its
     /// checkpoint `upto`.
     ///
-    /// [`crate::ledger::CommitState`] compares the commit with the lane's record. The record has the number of the last
+    /// [`crate::ledger::CommitSequenceState`] compares the commit with the lane's record. The record has the number of the last
     /// applied commit, and an epoch:
     ///
     /// - The record is at `number - 1`, under this writer's epoch: the sink applies the commit.

@@ -110,14 +110,14 @@ pub trait Source: Send + Sync {
 
     /// Returns how a source that is polled gets its changes now; `None` if they arrive as they happen. Called once a
     /// second, so it must not ask a server.
-    fn feed(&self) -> Option<CaptureProfile> {
+    fn feed(&self) -> Option<PollingCaptureProfile> {
         None
     }
 }
 
 /// How a source that is polled gets its changes, with the RPO and the cost of that.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
-pub struct CaptureProfile {
+pub struct PollingCaptureProfile {
     /// What the source does.
     pub way: CaptureMethod,
     /// What its last head rests on, and so the lag.
@@ -155,7 +155,7 @@ pub enum CompletenessEvidence {
     Unconfirmed,
 }
 
-impl CaptureProfile {
+impl PollingCaptureProfile {
     /// Returns `delay_seconds`.
     pub fn delay(self) -> Duration {
         Duration::try_from_secs_f64(self.delay_seconds).unwrap_or_default()
@@ -163,7 +163,7 @@ impl CaptureProfile {
 }
 
 /// Writes the predicate of a sentence about driftless.
-impl std::fmt::Display for CaptureProfile {
+impl std::fmt::Display for PollingCaptureProfile {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let way = match self.way {
             CaptureMethod::Stream => "reads the stream",
@@ -185,9 +185,9 @@ pub trait ChangeObserver: Send {
 }
 
 /// The [`ChangeObserver`] of a source whose snapshot position and tail leave no trace.
-pub struct TailSpectator(Box<dyn ChangeStream>);
+pub struct ChangeStreamObserver(Box<dyn ChangeStream>);
 
-impl TailSpectator {
+impl ChangeStreamObserver {
     /// LIMIT: bytes of changes that wait to be shown.
     const MEMORY: usize = 16 << 20;
 
@@ -201,7 +201,7 @@ impl TailSpectator {
     }
 }
 
-impl ChangeObserver for TailSpectator {
+impl ChangeObserver for ChangeStreamObserver {
     fn next(&mut self) -> BoxedFuture<'_, ChangeBatch> {
         self.0.next()
     }

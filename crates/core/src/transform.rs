@@ -1,6 +1,6 @@
 //! The one hook that changes what the engine reads: it leaves out, renames or rewrites rows.
 //!
-//! Filters, the conversion of audit events and the slices of a topic are [`RowTransform`]s. [`WithTransform`] applies one to
+//! Filters, the conversion of audit events and the slices of a topic are [`RowTransform`]s. [`TransformedRows`] applies one to
 //! a source or a store, so that the tail, a scan and a lookup all show the same rows.
 
 use std::borrow::Cow;
@@ -11,7 +11,7 @@ use crate::error::{Error, Result};
 use crate::model::{
     ChangeBatch, ChangeEdit, Checkpoint, Position, SourceTable, TopicPartition, UnixMicros,
 };
-use crate::source::{BoxedFuture, CaptureProfile, ChangeObserver, ChangeStream, Source};
+use crate::source::{BoxedFuture, ChangeObserver, ChangeStream, PollingCaptureProfile, Source};
 use crate::store::{RowStore, ScanRange, TableFingerprint};
 
 /// LIMIT: if a transform leaves out every row of a page, the scan reads at least this many bytes for the next page.
@@ -111,12 +111,12 @@ pub trait RowTransform: Send + Sync {
 }
 
 /// A source, a tail or a store whose rows pass through a [`RowTransform`].
-pub struct WithTransform<T> {
+pub struct TransformedRows<T> {
     inner: T,
     transform: Arc<dyn RowTransform>,
 }
 
-impl<T> WithTransform<T> {
+impl<T> TransformedRows<T> {
     /// Applies `transform` to everything that is read from `inner`.
     pub fn new(inner: T, transform: &Arc<dyn RowTransform>) -> Self {
         Self {
@@ -127,7 +127,7 @@ impl<T> WithTransform<T> {
 }
 
 #[deny(clippy::missing_trait_methods)] // A default method would hide that of the source.
-impl Source for WithTransform<Arc<dyn Source>> {
+impl Source for TransformedRows<Arc<dyn Source>> {
     fn head(&self) -> BoxedFuture<'_, Checkpoint> {
         self.inner.head()
     }
@@ -172,7 +172,7 @@ impl Source for WithTransform<Arc<dyn Source>> {
         self.inner.reconnections()
     }
 
-    fn feed(&self) -> Option<CaptureProfile> {
+    fn feed(&self) -> Option<PollingCaptureProfile> {
         self.inner.feed()
     }
 
@@ -187,12 +187,12 @@ impl Source for WithTransform<Arc<dyn Source>> {
     ) -> BoxedFuture<'a, Box<dyn ChangeStream>> {
         Box::pin(async move {
             let tail = self.inner.tail(from, pool).await?;
-            Ok(Box::new(WithTransform::new(tail, &self.transform)) as Box<dyn ChangeStream>)
+            Ok(Box::new(TransformedRows::new(tail, &self.transform)) as Box<dyn ChangeStream>)
         })
     }
 }
 
-impl ChangeStream for WithTransform<Box<dyn ChangeStream>> {
+impl ChangeStream for TransformedRows<Box<dyn ChangeStream>> {
     fn next(&mut self) -> BoxedFuture<'_, ChangeBatch> {
         Box::pin(async {
             let mut batch = self.inner.next().await?;
@@ -208,7 +208,7 @@ impl ChangeStream for WithTransform<Box<dyn ChangeStream>> {
 }
 
 #[deny(clippy::missing_trait_methods)] // A default method would hide that of the store.
-impl RowStore for WithTransform<Arc<dyn RowStore>> {
+impl RowStore for TransformedRows<Arc<dyn RowStore>> {
     fn begin(&self) -> BoxedFuture<'_, ()> {
         self.inner.begin()
     }

@@ -24,12 +24,12 @@ use serde_json::{Map, Value};
 use uuid::Uuid;
 
 use crate::body::{
-    AttributeRef, ItemAttributes, {self},
+    DynamoAttributeRef, ItemAttributes, {self},
 };
 use crate::canonical_number::seconds;
 use crate::key_codec::DynamoKeyCodec;
 use crate::ledger::{n, s};
-use crate::table_shape::{DynamoTableShape, KeyAttributeShape, SecondaryIndexShape};
+use crate::table_shape::{DynamoTableDefinition, KeyAttributeDefinition, SecondaryIndexDefinition};
 use crate::teleport_item::EXPIRES;
 use crate::transaction::LARGEST;
 
@@ -58,29 +58,29 @@ const SECOND: UnixMicros = 1_000_000;
 /// Reads and writes events as Teleport stores them in DynamoDB.
 pub(crate) struct DynamoAuditCodec {
     table: Arc<SourceTable>,
-    shape: DynamoTableShape,
+    shape: DynamoTableDefinition,
     keys: DynamoKeyCodec,
 }
 
 impl DynamoAuditCodec {
     /// Describes the table as Teleport creates it. Adds a stream, which a copy in the reverse direction needs.
     pub(crate) fn new() -> Result<Self> {
-        let part = |name: &str, kind| KeyAttributeShape {
+        let part = |name: &str, kind| KeyAttributeDefinition {
             name: name.to_owned(),
             kind,
         };
-        let search = SecondaryIndexShape {
+        let search = SecondaryIndexDefinition {
             name: "timesearchV2".to_owned(),
             key: vec![(DATE.to_owned(), true), (CREATED.to_owned(), false)],
             projection: "ALL".to_owned(),
-            ..SecondaryIndexShape::default()
+            ..SecondaryIndexDefinition::default()
         };
-        let shape = DynamoTableShape {
+        let shape = DynamoTableDefinition {
             hash: part(SESSION, 'S'),
             range: Some(part(INDEX, 'N')),
             others: vec![part(DATE, 'S'), part(CREATED, 'N')],
             global: vec![search],
-            ..DynamoTableShape::teleport(None)
+            ..DynamoTableDefinition::teleport(None)
         };
         let table = Arc::new(SourceTable {
             name: String::new(),
@@ -100,7 +100,7 @@ impl AuditEventCodec for DynamoAuditCodec {
     }
 
     fn refuse_other(&self, table: &SourceTable) -> Result<()> {
-        let found = DynamoTableShape::decode(&table.shape)?;
+        let found = DynamoTableDefinition::decode(&table.shape)?;
         if found.has_key_of(&self.shape) {
             return Ok(());
         }
@@ -115,7 +115,8 @@ impl AuditEventCodec for DynamoAuditCodec {
     fn has_kind(&self, row: RowChange<'_>, kinds: &[&str]) -> bool {
         let mut found = false;
         body::each(row.body, |name, value| {
-            found |= name == KIND && matches!(value, AttributeRef::S(kind) if kinds.contains(&kind))
+            found |= name == KIND
+                && matches!(value, DynamoAttributeRef::S(kind) if kinds.contains(&kind))
         })
         .is_ok()
             && found

@@ -61,7 +61,7 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<ItemAttributes> {
 
 /// An attribute's value, as [`each`] passes it to its callback. Only texts, numbers, bytes and null are decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum AttributeRef<'a> {
+pub(crate) enum DynamoAttributeRef<'a> {
     /// Text.
     S(&'a str),
     /// A number, as its canonical text.
@@ -77,7 +77,7 @@ pub(crate) enum AttributeRef<'a> {
 /// Calls `take` with the name and the value of each attribute in a body, in the order of names.
 pub(crate) fn each<'a>(
     bytes: &'a [u8],
-    mut take: impl FnMut(&'a str, AttributeRef<'a>),
+    mut take: impl FnMut(&'a str, DynamoAttributeRef<'a>),
 ) -> Result<()> {
     let mut read = AttributeDecoder::begin(bytes)?;
     for _ in 0..read.number()? {
@@ -255,16 +255,16 @@ impl<'a> AttributeDecoder<'a> {
         })
     }
 
-    fn simple(&mut self, depth: u32) -> Result<AttributeRef<'a>> {
+    fn simple(&mut self, depth: u32) -> Result<DynamoAttributeRef<'a>> {
         if depth > DEPTH {
             return Err(broken());
         }
         Ok(match self.tag()? {
-            b'S' => AttributeRef::S(self.text()?),
-            b'N' => AttributeRef::N(self.text()?),
-            b'B' => AttributeRef::B(self.bytes()?),
-            b'0' => AttributeRef::Null,
-            b't' | b'f' => AttributeRef::Other,
+            b'S' => DynamoAttributeRef::S(self.text()?),
+            b'N' => DynamoAttributeRef::N(self.text()?),
+            b'B' => DynamoAttributeRef::B(self.bytes()?),
+            b'0' => DynamoAttributeRef::Null,
+            b't' | b'f' => DynamoAttributeRef::Other,
             tag @ (b'M' | b'L') => {
                 for _ in 0..self.number()? {
                     if tag == b'M' {
@@ -272,13 +272,13 @@ impl<'a> AttributeDecoder<'a> {
                     }
                     self.simple(depth + 1)?;
                 }
-                AttributeRef::Other
+                DynamoAttributeRef::Other
             }
             b's' | b'n' | b'b' => {
                 for _ in 0..self.number()? {
                     self.bytes()?;
                 }
-                AttributeRef::Other
+                DynamoAttributeRef::Other
             }
             _ => return Err(broken()),
         })
@@ -425,10 +425,10 @@ mod tests {
         let mut found = Vec::new();
         each(&bytes, |name, value| found.push((name, value))).unwrap();
         let wanted = [
-            ("a", AttributeRef::Other),
-            ("b", AttributeRef::Other),
-            ("c", AttributeRef::S("text")),
-            ("d", AttributeRef::Null),
+            ("a", DynamoAttributeRef::Other),
+            ("b", DynamoAttributeRef::Other),
+            ("c", DynamoAttributeRef::S("text")),
+            ("d", DynamoAttributeRef::Null),
         ];
         assert_eq!(found, wanted);
     }

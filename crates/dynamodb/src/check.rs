@@ -3,20 +3,20 @@
 use driftless_core::error::Result;
 use driftless_core::model::{CheckFinding, DataLayout, FindingSeverity};
 
-use crate::connect::TableClient;
-use crate::describe_table::{DescribedTable, describe, expiry};
-use crate::options::{CaptureSetting, DynamoOptions, DynamoRole};
+use crate::connect::DynamoTableClient;
+use crate::describe_table::{DynamoTableDescription, describe, expiry};
+use crate::options::{DynamoCaptureSetting, DynamoOptions, DynamoPipelineSide};
 use crate::range_split::MAX_KEYS;
-use crate::read_items::TableReader;
+use crate::read_items::DynamoItemReader;
 use crate::store::refuse_unless_teleport;
 use crate::stream::{
-    StreamsClient, {self},
+    DynamoStreamsClient, {self},
 };
 use crate::teleport_item::EXPIRES;
 use crate::{capacity_units, cost, create_tables, permission_check, table_protection};
 
 /// Checks the table, and at a destination also the checkpoint table. Returns what it finds.
-pub(crate) async fn findings(access: &TableClient) -> Vec<CheckFinding> {
+pub(crate) async fn findings(access: &DynamoTableClient) -> Vec<CheckFinding> {
     let mut found = Vec::new();
     let role = access.options().role;
     if access.options().region.is_none()
@@ -30,8 +30,8 @@ pub(crate) async fn findings(access: &TableClient) -> Vec<CheckFinding> {
     }
     let checkpoints = async {
         match role {
-            DynamoRole::Sink => check_checkpoint_table(access).await,
-            DynamoRole::Source => None,
+            DynamoPipelineSide::Sink => check_checkpoint_table(access).await,
+            DynamoPipelineSide::Source => None,
         }
     };
     let expiry = async {
@@ -48,7 +48,7 @@ pub(crate) async fn findings(access: &TableClient) -> Vec<CheckFinding> {
     match &described {
         Err(error) => found.push(CheckFinding::of_error(error)),
         Ok(Some(table)) => check_table(access, table, expiry, &mut found).await,
-        Ok(None) if role == DynamoRole::Sink => {
+        Ok(None) if role == DynamoPipelineSide::Sink => {
             let what = format!(
                 "table {} does not exist yet; `run` and `clone` create it",
                 access.table()
@@ -72,8 +72,8 @@ pub(crate) async fn findings(access: &TableClient) -> Vec<CheckFinding> {
 
 /// Adds the findings about an existing table. `expiry` is that of [`check_expiry`].
 async fn check_table(
-    access: &TableClient,
-    table: &DescribedTable,
+    access: &DynamoTableClient,
+    table: &DynamoTableDescription,
     expiry: Option<CheckFinding>,
     found: &mut Vec<CheckFinding>,
 ) {
@@ -92,14 +92,14 @@ async fn check_table(
     }
     let lacking = async {
         match options.role {
-            DynamoRole::Source => Ok(Vec::new()),
-            DynamoRole::Sink => Box::pin(table_protection::findings(access, table)).await,
+            DynamoPipelineSide::Source => Ok(Vec::new()),
+            DynamoPipelineSide::Sink => Box::pin(table_protection::findings(access, table)).await,
         }
     };
     let (is_readable, lacking) = tokio::join!(may_read(access), lacking);
     match is_readable {
         Err(error) => found.push(CheckFinding::of_error(&error)),
-        Ok(false) if options.role == DynamoRole::Source => {
+        Ok(false) if options.role == DynamoPipelineSide::Source => {
             let what = format!("table {} holds no Teleport items", options.table);
             found.push(CheckFinding::error(
                 what,
@@ -110,7 +110,7 @@ async fn check_table(
     }
     found.extend(expiry);
     match options.role {
-        DynamoRole::Source => {
+        DynamoPipelineSide::Source => {
             if table.shape.kms {
                 let what = "the table has a KMS key; a new replica gets the key aws/dynamodb";
                 let advice = "for a key of your own, set `sse_kms_key` in `dst`";
@@ -119,7 +119,7 @@ async fn check_table(
             check_reading(table, options, found);
             check_stream(access, table, found).await;
         }
-        DynamoRole::Sink => {
+        DynamoPipelineSide::Sink => {
             check_writing(table, found);
             found.extend(lacking.unwrap_or_else(|error| vec![CheckFinding::of_error(&error)]));
         }
@@ -127,15 +127,15 @@ async fn check_table(
 }
 
 /// Tries to read the table. Returns false only if the table has Teleport's layout but no Teleport items.
-async fn may_read(access: &TableClient) -> Result<bool> {
-    let reader = TableReader::new(access);
+async fn may_read(access: &DynamoTableClient) -> Result<bool> {
+    let reader = DynamoItemReader::new(access);
     match access.options().layout {
         DataLayout::Raw => reader.scan(0, 1, None, 1).await.map(|_| true),
         DataLayout::Cluster => reader.has_teleport_items().await,
     }
 }
 
-async fn check_expiry(access: &TableClient) -> Option<CheckFinding> {
+async fn check_expiry(access: &DynamoTableClient) -> Option<CheckFinding> {
     let table = access.table();
     let advice = "Teleport sets expiry when it opens the table; to set it now, run `aws dynamodb update-time-to-live`";
     let what = match expiry(access).await {
@@ -149,7 +149,11 @@ async fn check_expiry(access: &TableClient) -> Option<CheckFinding> {
     Some(CheckFinding::warning(what, advice))
 }
 
-fn check_reading(table: &DescribedTable, options: &DynamoOptions, found: &mut Vec<CheckFinding>) {
+fn check_reading(
+    table: &DynamoTableDescription,
+    options: &DynamoOptions,
+    found: &mut Vec<CheckFinding>,
+) {
     let provisioned = table.shape.units.map(|(read, _)| read);
     let limit = options.max_read_units(provisioned);
     let units = table.bytes.div_ceil(4 << 10).max(table.items.div_ceil(4));
@@ -197,12 +201,16 @@ fn check_reading(table: &DescribedTable, options: &DynamoOptions, found: &mut Ve
 }
 
 /// Says how driftless will find the table's changes, and checks that it can.
-async fn check_stream(access: &TableClient, table: &DescribedTable, found: &mut Vec<CheckFinding>) {
+async fn check_stream(
+    access: &DynamoTableClient,
+    table: &DynamoTableDescription,
+    found: &mut Vec<CheckFinding>,
+) {
     let options = access.options();
     let limit = access.reads().units();
     let take = cost::read_time(limit, table.bytes);
     let passes = cost::pace(options, limit, table.bytes, take).feed(take);
-    if options.changes == CaptureSetting::Compare {
+    if options.changes == DynamoCaptureSetting::Compare {
         return found.push(CheckFinding::info(format!("driftless {passes}")));
     }
     let arn = match stream::followable(access.options(), table) {
@@ -219,8 +227,8 @@ async fn check_stream(access: &TableClient, table: &DescribedTable, found: &mut 
             ));
         }
     };
-    let streams = StreamsClient::new(access);
-    let reader = TableReader::new(access);
+    let streams = DynamoStreamsClient::new(access);
+    let reader = DynamoItemReader::new(access);
     let (listing, servers) = match tokio::join!(streams.list(&arn), reader.servers()) {
         (Ok(listing), servers) => (listing, servers.map_or(0, |servers| servers.len())),
         (Err(error), _) => return found.push(CheckFinding::of_error(&error)),
@@ -240,7 +248,7 @@ async fn check_stream(access: &TableClient, table: &DescribedTable, found: &mut 
         return found.push(CheckFinding::info(format!("driftless {stream}")));
     }
     let (refused, advice) = match options.changes {
-        CaptureSetting::Auto => (
+        DynamoCaptureSetting::Auto => (
             passes.to_string(),
             "`status` shows the way in use; `changes: compare` never reads the stream",
         ),
@@ -256,7 +264,7 @@ async fn check_stream(access: &TableClient, table: &DescribedTable, found: &mut 
     found.push(CheckFinding::warning(what, advice));
 }
 
-fn check_writing(table: &DescribedTable, found: &mut Vec<CheckFinding>) {
+fn check_writing(table: &DynamoTableDescription, found: &mut Vec<CheckFinding>) {
     let Some(write) = table.shape.write_capacity() else {
         return;
     };
@@ -267,7 +275,7 @@ fn check_writing(table: &DescribedTable, found: &mut Vec<CheckFinding>) {
 }
 
 /// Returns a note if driftless will create the checkpoint table, or an error if another program uses that table.
-async fn check_checkpoint_table(access: &TableClient) -> Option<CheckFinding> {
+async fn check_checkpoint_table(access: &DynamoTableClient) -> Option<CheckFinding> {
     match create_tables::find_checkpoint_table(access).await {
         Err(error) => Some(CheckFinding::of_error(&error)),
         Ok(None) => {
@@ -284,7 +292,7 @@ async fn check_checkpoint_table(access: &TableClient) -> Option<CheckFinding> {
 /// Warns of a provisioned table that is too small for all agents at once. `storage` has the auth servers' keys.
 pub(crate) fn server_capacity(
     options: &DynamoOptions,
-    table: &DescribedTable,
+    table: &DynamoTableDescription,
     storage: &serde_json::Value,
 ) -> Option<CheckFinding> {
     /// The units of a table that Teleport creates.

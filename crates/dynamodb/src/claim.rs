@@ -9,8 +9,8 @@
 use aws_sdk_dynamodb::Client;
 use aws_sdk_dynamodb::operation::transact_write_items::TransactWriteItemsError;
 use aws_sdk_dynamodb::types::{AttributeValue, Delete, TransactWriteItem};
-use driftless_core::conditional_sink::{CONFLICTS, ClaimedLane, StoredPipeline};
-use driftless_core::control_record::ControlStore;
+use driftless_core::conditional_sink::{CONFLICTS, ClaimedLane, StoredPipelineRecords};
+use driftless_core::control_record::ControlRecordStore;
 use driftless_core::error::{Error, ErrorKind, Result};
 use driftless_core::ledger::LaneTakeover;
 use driftless_core::model::{LaneClaim, LaneRecord, PipelineId, TopicPartition};
@@ -18,25 +18,25 @@ use driftless_core::source::BoxedFuture;
 use futures_util::{TryStreamExt as _, stream};
 
 use crate::conditional_update::ConditionalUpdate;
-use crate::connect::{TableClient, is_transient};
+use crate::connect::{DynamoTableClient, is_transient};
 use crate::errors::{DynamoErrorCause, cause, of_cause, of_reason};
 use crate::ledger::{
     DynamoLedgerFields, n, s, {self},
 };
 use crate::read_ledger;
 use crate::transaction::incomplete;
-use crate::writer::DynamoLane;
+use crate::writer::DynamoLaneWriter;
 
 /// Claims a lane. Returns `None` if another process has changed a record since it was read. `table_id` is the id of the
 /// data table. If a removed pipeline has left its reservation of the data table behind, `holder` names that pipeline.
 pub(crate) async fn claim(
-    access: &TableClient,
+    access: &DynamoTableClient,
     claim: &LaneClaim,
     takeover: &LaneTakeover,
-    stored: Option<StoredPipeline<DynamoLedgerFields>>,
+    stored: Option<StoredPipelineRecords<DynamoLedgerFields>>,
     table_id: String,
     holder: Option<String>,
-) -> Result<Option<ClaimedLane<DynamoLane>>> {
+) -> Result<Option<ClaimedLane<DynamoLaneWriter>>> {
     let division = match &stored {
         Some(stored) if !takeover.resets => stored.own.division.clone(),
         // The name is random, so that no later division uses it again.
@@ -71,7 +71,7 @@ pub(crate) async fn claim(
             "cannot {claim}: another process has claimed the lane"
         ))
     })?;
-    if let Some(StoredPipeline { own, .. }) = stored {
+    if let Some(StoredPipelineRecords { own, .. }) = stored {
         // Ignore a failure. Old records do no harm, because their names are never used again.
         let old = if takeover.resets {
             &own.records[..]
@@ -87,13 +87,13 @@ pub(crate) async fn claim(
     Ok(Some(ClaimedLane {
         record,
         positions,
-        lane: DynamoLane::new(access, claim, &division, takeover.lane.epoch),
+        lane: DynamoLaneWriter::new(access, claim, &division, takeover.lane.epoch),
     }))
 }
 
 /// Builds the action that raises the epoch of the claimed lane, or creates the lane's record.
 fn lane_record(
-    access: &TableClient,
+    access: &DynamoTableClient,
     claim: &LaneClaim,
     takeover: &LaneTakeover,
     division: &str,
@@ -124,9 +124,9 @@ fn lane_record(
 /// Builds the actions that delete the records of all claimed lanes. Each action requires that the lane's epoch is
 /// unchanged. If `must_be_idle` is set, the lane's commit number must be unchanged, too.
 fn end_lanes(
-    access: &TableClient,
+    access: &DynamoTableClient,
     pipeline: &PipelineId,
-    stored: &StoredPipeline<DynamoLedgerFields>,
+    stored: &StoredPipelineRecords<DynamoLedgerFields>,
     must_be_idle: bool,
 ) -> Result<Vec<TransactWriteItem>> {
     let claimed = (0..)
@@ -143,7 +143,7 @@ fn end_lanes(
 
 /// Builds the action that deletes a record, if its attributes have the values in `same`.
 fn delete(
-    access: &TableClient,
+    access: &DynamoTableClient,
     pipeline: &str,
     record: &str,
     same: &[(&str, AttributeValue)],
@@ -169,7 +169,7 @@ fn delete(
 /// Builds the action that reserves the data table for the pipeline of `pipeline`. If a removed pipeline has left its
 /// reservation behind, `holder` names that pipeline, and the action takes over the reservation.
 fn reserve(
-    access: &TableClient,
+    access: &DynamoTableClient,
     pipeline: &PipelineId,
     holder: Option<&str>,
 ) -> Result<TransactWriteItem> {
@@ -183,7 +183,7 @@ fn reserve(
 /// Writes the data table's `id` into the record of `pipeline`, unless the record already has one. The id is missing if
 /// the pipeline was claimed before the table existed.
 pub(crate) async fn note_table(
-    access: &TableClient,
+    access: &DynamoTableClient,
     pipeline: &PipelineId,
     id: &str,
 ) -> Result<()> {
@@ -206,7 +206,7 @@ pub(crate) async fn note_table(
 /// conflict. If the answer is lost, returns an error. The caller must then read the records again, because
 /// the transaction may have been applied.
 async fn write(
-    access: &TableClient,
+    access: &DynamoTableClient,
     attempt: &str,
     actions: Vec<TransactWriteItem>,
 ) -> Result<bool> {
@@ -220,7 +220,7 @@ async fn write(
 }
 
 async fn write_once(
-    access: &TableClient,
+    access: &DynamoTableClient,
     attempt: &str,
     actions: Vec<TransactWriteItem>,
 ) -> Result<bool> {
@@ -255,7 +255,7 @@ async fn write_once(
 }
 
 async fn remove(
-    access: &TableClient,
+    access: &DynamoTableClient,
     pipeline: &PipelineId,
     records: impl Iterator<Item = &String>,
 ) -> Result<()> {
@@ -282,10 +282,10 @@ async fn remove(
 
 /// Increments the keepalive counter of the lane `number`. Takes the lane's epoch from `stored`.
 pub(crate) async fn keepalive(
-    access: &TableClient,
+    access: &DynamoTableClient,
     pipeline: &PipelineId,
     number: u16,
-    stored: &StoredPipeline<DynamoLedgerFields>,
+    stored: &StoredPipelineRecords<DynamoLedgerFields>,
 ) -> Result<()> {
     let Some(lane) = stored.record.lanes.get(usize::from(number)) else {
         return Ok(());
@@ -320,9 +320,9 @@ pub(crate) async fn keepalive(
 
 /// Deletes the records of a pipeline. Returns false if the pipeline was claimed since `stored` was read.
 pub(crate) async fn forget(
-    access: &TableClient,
+    access: &DynamoTableClient,
     pipeline: &PipelineId,
-    stored: &StoredPipeline<DynamoLedgerFields>,
+    stored: &StoredPipelineRecords<DynamoLedgerFields>,
 ) -> Result<bool> {
     let mut actions = end_lanes(access, pipeline, stored, false)?;
     actions.push(delete(
@@ -348,7 +348,7 @@ pub(crate) async fn forget(
 
 /// Builds the action that ends the reservation of the data table by `pipeline`, so that another pipeline may write to
 /// it.
-fn release(access: &TableClient, pipeline: &PipelineId) -> Result<TransactWriteItem> {
+fn release(access: &DynamoTableClient, pipeline: &PipelineId) -> Result<TransactWriteItem> {
     let held = Delete::builder()
         .table_name(&access.options().checkpoints)
         .set_key(Some(ledger::key(ledger::RESERVED, access.table())))
@@ -360,7 +360,7 @@ fn release(access: &TableClient, pipeline: &PipelineId) -> Result<TransactWriteI
     Ok(TransactWriteItem::builder().delete(held).build())
 }
 
-impl ControlStore for TableClient {
+impl ControlRecordStore for DynamoTableClient {
     fn load(&self) -> BoxedFuture<'_, Option<String>> {
         Box::pin(async {
             let table = &self.options().checkpoints;

@@ -14,15 +14,15 @@ use crate::body::{
     ItemAttributes, {self},
 };
 use crate::key_codec::DynamoKeyCodec;
-use crate::table_shape::DynamoTableShape;
+use crate::table_shape::DynamoTableDefinition;
 
 /// Reads the items of a raw table as columns. Caches the key schema of the table that it read last.
 #[derive(Default)]
-pub(crate) struct DynamoColumns(Mutex<Option<(Arc<SourceTable>, DynamoKeyCodec)>>);
+pub(crate) struct DynamoColumnReader(Mutex<Option<(Arc<SourceTable>, DynamoKeyCodec)>>);
 
-impl ColumnReader for DynamoColumns {
+impl ColumnReader for DynamoColumnReader {
     fn describe(&self, table: &Arc<SourceTable>) -> Result<TableColumns> {
-        let shape = DynamoTableShape::decode(&table.shape)?;
+        let shape = DynamoTableDefinition::decode(&table.shape)?;
         let parts = [Some(&shape.hash), shape.range.as_ref()]
             .into_iter()
             .flatten();
@@ -58,7 +58,7 @@ impl ColumnReader for DynamoColumns {
             Some(known) if Arc::ptr_eq(&known.0, table) => known,
             other => other.insert((
                 Arc::clone(table),
-                DynamoKeyCodec::raw(&DynamoTableShape::decode(&table.shape)?),
+                DynamoKeyCodec::raw(&DynamoTableDefinition::decode(&table.shape)?),
             )),
         };
         let attributes = keys.attributes(key)?;

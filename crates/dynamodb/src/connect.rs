@@ -13,7 +13,7 @@ use aws_config::retry::RetryConfig;
 use aws_config::timeout::TimeoutConfig;
 use aws_sdk_dynamodb::Client;
 use aws_sdk_dynamodb::error::SdkError;
-use driftless_aws::{AwsSession, AwsSettings, endpoint, find, parts};
+use driftless_aws::{AwsSettings, SharedAwsConfig, endpoint, find, parts};
 use driftless_core::backoff::RetryBackoff;
 use driftless_core::error::{Error, Result};
 use driftless_core::timing::PeerTimeouts;
@@ -21,11 +21,11 @@ use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 use tokio::time::Instant;
 
-use crate::errors::{ApiError, DynamoErrorCause, cause, translate_error};
+use crate::errors::{AwsSdkError, DynamoErrorCause, cause, translate_error};
 use crate::options::DynamoOptions;
-use crate::rate_limit::RateLimit;
-use crate::request_address::LastAddress;
-use crate::write_budget::WriteBudget;
+use crate::rate_limit::CapacityRateLimiter;
+use crate::request_address::LastRequestAddress;
+use crate::write_budget::WriteCapacityBudget;
 
 /// LIMIT: how long a request is retried while the service is unavailable. It is the default time to connect.
 const GIVE_UP_AFTER: Duration = Duration::from_secs(5);
@@ -42,17 +42,17 @@ const LONGEST: Duration = Duration::from_secs(3);
 
 /// A handle for requests to one table. Cheap to clone; all clones share its connections and its rate limits.
 #[derive(Clone)]
-pub struct TableClient(Arc<TableClientInner>);
+pub struct DynamoTableClient(Arc<DynamoTableClientInner>);
 
-struct TableClientInner {
+struct DynamoTableClientInner {
     options: DynamoOptions,
-    found: OnceCell<AwsSession>,
+    found: OnceCell<SharedAwsConfig>,
     client: OnceCell<Client>,
     streams: OnceCell<aws_sdk_dynamodbstreams::Client>,
-    address: LastAddress,
-    stream_address: LastAddress,
-    reads: RateLimit,
-    writes: Mutex<WriteBudget>,
+    address: LastRequestAddress,
+    stream_address: LastRequestAddress,
+    reads: CapacityRateLimiter,
+    writes: Mutex<WriteCapacityBudget>,
     /// The table's write capacity in units a second, from its latest description; `None` if it has no limit.
     write_units: Mutex<Option<i64>>,
     /// Set once a request has succeeded. If the service refuses the credentials after that, driftless assumes that they
@@ -66,17 +66,17 @@ struct TableClientInner {
 /// The result of a call of the AWS client.
 pub(crate) type SdkResult<T, E> = Result<T, SdkError<E>>;
 
-impl TableClient {
+impl DynamoTableClient {
     /// Creates a handle for the table in `options`. Connects to nothing yet.
     pub fn new(options: &DynamoOptions) -> Self {
-        Self(Arc::new(TableClientInner {
+        Self(Arc::new(DynamoTableClientInner {
             options: options.clone(),
             found: OnceCell::new(),
             client: OnceCell::new(),
             streams: OnceCell::new(),
-            address: LastAddress::default(),
-            stream_address: LastAddress::default(),
-            reads: RateLimit::new(options.max_read_units(None)),
+            address: LastRequestAddress::default(),
+            stream_address: LastRequestAddress::default(),
+            reads: CapacityRateLimiter::new(options.max_read_units(None)),
             writes: Mutex::default(),
             write_units: Mutex::default(),
             has_succeeded: OnceLock::new(),
@@ -101,7 +101,7 @@ impl TableClient {
     }
 
     /// Returns the rate limit for reading items.
-    pub fn reads(&self) -> &RateLimit {
+    pub fn reads(&self) -> &CapacityRateLimiter {
         &self.0.reads
     }
 
@@ -124,12 +124,12 @@ impl TableClient {
     }
 
     /// Returns the write units that the lanes share.
-    pub(crate) fn writes(&self) -> &Mutex<WriteBudget> {
+    pub(crate) fn writes(&self) -> &Mutex<WriteCapacityBudget> {
         &self.0.writes
     }
 
     /// Returns the region and the credentials. Looks for them on first use.
-    async fn session(&self) -> Result<&AwsSession> {
+    async fn session(&self) -> Result<&SharedAwsConfig> {
         // Boxed, because the future that finds credentials is large.
         self.0
             .found
@@ -153,7 +153,7 @@ impl TableClient {
         self.named(attempt, &self.0.stream_address)
     }
 
-    fn named(&self, attempt: &str, address: &LastAddress) -> String {
+    fn named(&self, attempt: &str, address: &LastRequestAddress) -> String {
         let table = Some(self.table())
             .filter(|table| !attempt.contains(table))
             .map(|table| format!("table {table}"));
@@ -174,13 +174,13 @@ impl TableClient {
     }
 
     /// Translates an error of the AWS client. `attempt` says what was being done.
-    pub fn translate_error<E: ApiError>(&self, attempt: &str, error: &SdkError<E>) -> Error {
+    pub fn translate_error<E: AwsSdkError>(&self, attempt: &str, error: &SdkError<E>) -> Error {
         self.translate(&self.at(attempt), error)
     }
 
     /// Translates an error of the AWS client. `at` says what was being done, with table, region and address. If the
     /// service rejects credentials that worked before, the error is transient, because a key rotation is likely.
-    pub fn translate<E: ApiError, R: Debug + 'static>(
+    pub fn translate<E: AwsSdkError, R: Debug + 'static>(
         &self,
         at: &str,
         error: &SdkError<E, R>,
@@ -268,7 +268,7 @@ impl TableClient {
     }
 
     /// Sends a request that is safe to repeat. Retries with backoff after a transient error.
-    pub async fn send<T, E: ApiError, F>(
+    pub async fn send<T, E: AwsSdkError, F>(
         &self,
         attempt: &str,
         request: impl Fn(Client) -> F,
@@ -281,9 +281,9 @@ impl TableClient {
             .map_err(|error| self.translate_error(attempt, &error))
     }
 
-    /// Sends a request that is safe to repeat, and retries after a transient error. Unlike [`TableClient::send`], returns
+    /// Sends a request that is safe to repeat, and retries after a transient error. Unlike [`DynamoTableClient::send`], returns
     /// the AWS client's own error, so that the caller can inspect it.
-    pub async fn try_send<T, E: ApiError, F>(
+    pub async fn try_send<T, E: AwsSdkError, F>(
         &self,
         request: impl Fn(Client) -> F,
     ) -> Result<SdkResult<T, E>>

@@ -4,7 +4,7 @@
 use std::borrow::Cow;
 
 use driftless_core::convert::{
-    ConversionResult, ItemBodyEditor, ItemCodec, RowConverter, UnstorableReason,
+    ItemBodyEditor, ItemCodec, RowConversionResult, RowConverter, UnstorableReason,
 };
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{BackendItem, RowChange, UnixMicros};
@@ -109,11 +109,11 @@ impl RowConverter for RawDynamoConverter {
         row: RowChange<'_>,
         now: UnixMicros,
         _: &mut Vec<u8>,
-    ) -> Result<ConversionResult> {
+    ) -> Result<RowConversionResult> {
         Ok(if self.expired(row, false, now)? {
-            ConversionResult::Delete
+            RowConversionResult::Delete
         } else {
-            ConversionResult::AsIs
+            RowConversionResult::AsIs
         })
     }
 

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use driftless_core::polling_source::PollingInterval;
-use driftless_core::source::{CaptureMethod, CaptureProfile, CompletenessEvidence};
+use driftless_core::source::{CaptureMethod, CompletenessEvidence, PollingCaptureProfile};
 
 use crate::options::DynamoOptions;
 
@@ -49,7 +49,7 @@ pub(crate) fn stream(
     shards: usize,
     is_crowded: bool,
     may_pause: bool,
-) -> CaptureProfile {
+) -> PollingCaptureProfile {
     let pause = options.shard_pause(is_crowded);
     let periods = options.timing.periods;
     let giving_way = if may_pause {
@@ -57,7 +57,7 @@ pub(crate) fn stream(
     } else {
         Duration::ZERO
     };
-    CaptureProfile {
+    PollingCaptureProfile {
         way: CaptureMethod::Stream,
         evidence: CompletenessEvidence::Estimated,
         delay_seconds: (options.stream_settle + pause.max(periods.quiet_shard) + giving_way)
@@ -70,13 +70,13 @@ pub(crate) fn stream(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::DynamoRole;
+    use crate::DynamoPipelineSide;
 
     #[test]
     fn passes_slow_down_with_the_size_and_obey_the_read_limit() {
         let of = |limit, bytes| {
             let pace = pace(
-                &DynamoOptions::new("p", DynamoRole::Source, "t"),
+                &DynamoOptions::new("p", DynamoPipelineSide::Source, "t"),
                 Some(limit),
                 bytes,
                 Duration::ZERO,

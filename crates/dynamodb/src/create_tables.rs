@@ -18,16 +18,18 @@ use driftless_core::backoff::RetryBackoff;
 use driftless_core::error::{Error, Result};
 use tokio::sync::OnceCell;
 
-use crate::connect::{SdkResult, TableClient};
+use crate::connect::{DynamoTableClient, SdkResult};
 use crate::describe_table::{
-    DescribedTable, describe, {self},
+    DynamoTableDescription, describe, {self},
 };
-use crate::errors::{ApiError, DynamoErrorCause, cause};
+use crate::errors::{AwsSdkError, DynamoErrorCause, cause};
 use crate::ledger::{
     PIPELINE, RECORD, {self},
 };
 use crate::table_protection::TableProtection;
-use crate::table_shape::{DynamoTableShape, KeyAttributeShape, MaxThroughput, SecondaryIndexShape};
+use crate::table_shape::{
+    DynamoTableDefinition, KeyAttributeDefinition, MaxThroughput, SecondaryIndexDefinition,
+};
 
 /// LIMIT: how long to wait until a new table is ready. That takes up to a minute, or several minutes with indexes.
 const READY_TIMEOUT: Duration = Duration::from_secs(600);
@@ -35,17 +37,17 @@ const READY_TIMEOUT: Duration = Duration::from_secs(600);
 /// create a table, and an emulator none.
 const POLL_PAUSES: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
 
-pub(crate) fn checkpoint_shape() -> DynamoTableShape {
-    let text = |name: &str| KeyAttributeShape {
+pub(crate) fn checkpoint_shape() -> DynamoTableDefinition {
+    let text = |name: &str| KeyAttributeDefinition {
         name: name.to_owned(),
         kind: 'S',
     };
-    DynamoTableShape {
+    DynamoTableDefinition {
         hash: text(PIPELINE),
         range: Some(text(RECORD)),
         expiry: None,
         stream: None,
-        ..DynamoTableShape::teleport(None)
+        ..DynamoTableDefinition::teleport(None)
     }
 }
 
@@ -53,7 +55,9 @@ pub(crate) fn checkpoint_shape() -> DynamoTableShape {
 ///
 /// # Errors
 /// Config if the table belongs to another program.
-pub(crate) async fn find_checkpoint_table(access: &TableClient) -> Result<Option<DescribedTable>> {
+pub(crate) async fn find_checkpoint_table(
+    access: &DynamoTableClient,
+) -> Result<Option<DynamoTableDescription>> {
     let name = &access.options().checkpoints;
     match describe(access, name).await? {
         Some(found) if !found.shape.has_key_of(&checkpoint_shape()) => Err(Error::config(format!(
@@ -66,13 +70,13 @@ pub(crate) async fn find_checkpoint_table(access: &TableClient) -> Result<Option
 }
 
 /// Whether the table `name` is ready, and has the key of a checkpoint table.
-pub(crate) async fn is_checkpoint_table(access: &TableClient, name: &str) -> Result<bool> {
+pub(crate) async fn is_checkpoint_table(access: &DynamoTableClient, name: &str) -> Result<bool> {
     let found = describe(access, name).await?;
     Ok(found.is_some_and(|found| found.ready && found.shape.has_key_of(&checkpoint_shape())))
 }
 
 /// Creates the checkpoint table unless it exists.
-pub(crate) async fn checkpoint_table(access: &TableClient) -> Result<()> {
+pub(crate) async fn checkpoint_table(access: &DynamoTableClient) -> Result<()> {
     let name = &access.options().checkpoints;
     match find_checkpoint_table(access).await? {
         Some(found) if found.ready => Ok(()),
@@ -86,9 +90,9 @@ pub(crate) async fn checkpoint_table(access: &TableClient) -> Result<()> {
 /// # Errors
 /// Config if the table's key differs from the key in `shape`.
 pub(crate) async fn find_data_table(
-    access: &TableClient,
-    shape: &DynamoTableShape,
-) -> Result<Option<DescribedTable>> {
+    access: &DynamoTableClient,
+    shape: &DynamoTableDefinition,
+) -> Result<Option<DynamoTableDescription>> {
     let name = access.table();
     match describe(access, name).await? {
         Some(found) if !found.shape.has_key_of(shape) => Err(Error::config(format!(
@@ -104,7 +108,10 @@ pub(crate) async fn find_data_table(
 /// Creates the data table from `shape` and the configured billing, unless the table exists. If an earlier process began
 /// to create the table, finishes its setup. Returns the table's id. The checkpoint table must exist, see
 /// [`checkpoint_table`].
-pub(crate) async fn data_table(access: &TableClient, shape: &DynamoTableShape) -> Result<String> {
+pub(crate) async fn data_table(
+    access: &DynamoTableClient,
+    shape: &DynamoTableDefinition,
+) -> Result<String> {
     let name = access.table();
     let protection = OnceCell::new();
     let wanted = || protection.get_or_init(|| Box::pin(TableProtection::wanted(access)));
@@ -137,9 +144,13 @@ pub(crate) async fn data_table(access: &TableClient, shape: &DynamoTableShape) -
 }
 
 /// Logs how the new table, `made`, differs from the source's table.
-fn log_differences(access: &TableClient, source: &DynamoTableShape, made: &DynamoTableShape) {
+fn log_differences(
+    access: &DynamoTableClient,
+    source: &DynamoTableDefinition,
+    made: &DynamoTableDefinition,
+) {
     let table = access.table();
-    let write = |shape: &DynamoTableShape| shape.units.map(|(_, write)| write);
+    let write = |shape: &DynamoTableDefinition| shape.units.map(|(_, write)| write);
     if made.kms && access.options().kms_key.is_none() {
         tracing::warn!(
             table,
@@ -160,7 +171,7 @@ fn log_differences(access: &TableClient, source: &DynamoTableShape, made: &Dynam
 
 /// Warns if the destination's table expires items that the source keeps. Does nothing if the table's TTL setting cannot
 /// be read, because the permission to read it is optional.
-async fn warn_if_expiry_differs(access: &TableClient, source: &DynamoTableShape) {
+async fn warn_if_expiry_differs(access: &DynamoTableClient, source: &DynamoTableDefinition) {
     let table = access.table();
     if let Ok(Some(attribute)) = describe_table::expiry(access).await
         && source.expiry.as_ref() != Some(&attribute)
@@ -175,7 +186,7 @@ async fn warn_if_expiry_differs(access: &TableClient, source: &DynamoTableShape)
 }
 
 /// Records in the checkpoint table that the data table is being created.
-async fn mark_unfinished(access: &TableClient) -> Result<()> {
+async fn mark_unfinished(access: &DynamoTableClient) -> Result<()> {
     let ours = &access.options().checkpoints;
     let item = ledger::key(ledger::UNFINISHED, access.table());
     let put = |client: Client| {
@@ -192,7 +203,7 @@ async fn mark_unfinished(access: &TableClient) -> Result<()> {
 }
 
 /// Whether driftless began to create the data table and has not finished it.
-async fn is_unfinished(access: &TableClient) -> Result<bool> {
+async fn is_unfinished(access: &DynamoTableClient) -> Result<bool> {
     let ours = &access.options().checkpoints;
     let key = ledger::key(ledger::UNFINISHED, access.table());
     let get = |client: Client| {
@@ -211,7 +222,7 @@ async fn is_unfinished(access: &TableClient) -> Result<bool> {
 }
 
 /// Deletes the marker that [`mark_unfinished`] wrote.
-async fn mark_finished(access: &TableClient) -> Result<()> {
+async fn mark_finished(access: &DynamoTableClient) -> Result<()> {
     let ours = &access.options().checkpoints;
     let key = ledger::key(ledger::UNFINISHED, access.table());
     let delete = |client: Client| {
@@ -228,10 +239,10 @@ async fn mark_finished(access: &TableClient) -> Result<()> {
 }
 
 async fn make(
-    access: &TableClient,
+    access: &DynamoTableClient,
     name: &str,
-    shape: &DynamoTableShape,
-) -> Result<DescribedTable> {
+    shape: &DynamoTableDefinition,
+) -> Result<DynamoTableDescription> {
     let attributes = definitions(shape)?;
     let key = key_of(shape)?;
     let global = shape
@@ -291,7 +302,7 @@ async fn make(
     wait(access, name).await
 }
 
-async fn wait(access: &TableClient, name: &str) -> Result<DescribedTable> {
+async fn wait(access: &DynamoTableClient, name: &str) -> Result<DynamoTableDescription> {
     let ready = || async { Result::Ok(describe(access, name).await?.filter(|found| found.ready)) };
     let polls = RetryBackoff::new(POLL_PAUSES.0, POLL_PAUSES.1).within(READY_TIMEOUT);
     let late = || {
@@ -305,7 +316,7 @@ async fn wait(access: &TableClient, name: &str) -> Result<DescribedTable> {
         .ok_or_else(late)
 }
 
-async fn enable_expiry(access: &TableClient, shape: &DynamoTableShape) -> Result<()> {
+async fn enable_expiry(access: &DynamoTableClient, shape: &DynamoTableDefinition) -> Result<()> {
     let Some(attribute) = &shape.expiry else {
         return Ok(());
     };
@@ -338,7 +349,7 @@ async fn enable_expiry(access: &TableClient, shape: &DynamoTableShape) -> Result
     }
 }
 
-async fn enable_backups(access: &TableClient) -> Result<()> {
+async fn enable_backups(access: &DynamoTableClient) -> Result<()> {
     let backups = PointInTimeRecoverySpecification::builder()
         .point_in_time_recovery_enabled(true)
         .build();
@@ -359,8 +370,8 @@ async fn enable_backups(access: &TableClient) -> Result<()> {
 }
 
 /// Sends a change of a table's settings. A table that has just become active refuses those for a while.
-async fn change_new_table<T, E: ApiError, F>(
-    access: &TableClient,
+async fn change_new_table<T, E: AwsSdkError, F>(
+    access: &DynamoTableClient,
     request: impl Fn(Client) -> F,
 ) -> Result<SdkResult<T, E>>
 where
@@ -381,8 +392,8 @@ where
         .await
 }
 
-fn definitions(shape: &DynamoTableShape) -> Result<Vec<AttributeDefinition>> {
-    let one = |part: &KeyAttributeShape| {
+fn definitions(shape: &DynamoTableDefinition) -> Result<Vec<AttributeDefinition>> {
+    let one = |part: &KeyAttributeDefinition| {
         let kind = ScalarAttributeType::from(part.kind.to_string().as_str());
         AttributeDefinition::builder()
             .attribute_name(&part.name)
@@ -397,7 +408,7 @@ fn definitions(shape: &DynamoTableShape) -> Result<Vec<AttributeDefinition>> {
         .collect()
 }
 
-fn key_of(shape: &DynamoTableShape) -> Result<Vec<KeySchemaElement>> {
+fn key_of(shape: &DynamoTableDefinition) -> Result<Vec<KeySchemaElement>> {
     let range = shape
         .range
         .as_ref()
@@ -418,7 +429,7 @@ fn element((name, hash): &(String, bool)) -> Result<KeySchemaElement> {
         .map_err(|_| incomplete())
 }
 
-fn projection(index: &SecondaryIndexShape) -> Projection {
+fn projection(index: &SecondaryIndexDefinition) -> Projection {
     let include = Some(index.include.clone()).filter(|names| !names.is_empty());
     let kind = ProjectionType::from(index.projection.as_str());
     Projection::builder()
@@ -427,7 +438,7 @@ fn projection(index: &SecondaryIndexShape) -> Projection {
         .build()
 }
 
-fn global(index: &SecondaryIndexShape) -> Result<GlobalSecondaryIndex> {
+fn global(index: &SecondaryIndexDefinition) -> Result<GlobalSecondaryIndex> {
     let key = index.key.iter().map(element).collect::<Result<_>>()?;
     GlobalSecondaryIndex::builder()
         .index_name(&index.name)
@@ -439,7 +450,7 @@ fn global(index: &SecondaryIndexShape) -> Result<GlobalSecondaryIndex> {
         .map_err(|_| incomplete())
 }
 
-fn local(index: &SecondaryIndexShape) -> Result<LocalSecondaryIndex> {
+fn local(index: &SecondaryIndexDefinition) -> Result<LocalSecondaryIndex> {
     let key = index.key.iter().map(element).collect::<Result<_>>()?;
     let local = LocalSecondaryIndex::builder()
         .index_name(&index.name)

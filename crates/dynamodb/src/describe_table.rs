@@ -8,16 +8,18 @@ use aws_sdk_dynamodb::types::{
 };
 use driftless_core::error::{Error, Result};
 
-use crate::connect::TableClient;
+use crate::connect::DynamoTableClient;
 use crate::errors::{DynamoErrorCause, cause};
-use crate::options::DynamoRole;
-use crate::table_shape::{DynamoTableShape, KeyAttributeShape, MaxThroughput, SecondaryIndexShape};
+use crate::options::DynamoPipelineSide;
+use crate::table_shape::{
+    DynamoTableDefinition, KeyAttributeDefinition, MaxThroughput, SecondaryIndexDefinition,
+};
 
 /// A table, as the service describes it.
 #[derive(Clone, Debug)]
-pub(crate) struct DescribedTable {
+pub(crate) struct DynamoTableDescription {
     /// The table's key, indexes and settings.
-    pub shape: DynamoTableShape,
+    pub shape: DynamoTableDefinition,
     /// The table's id. A new table of the same name has another id.
     pub id: String,
     /// The table's ARN.
@@ -37,7 +39,10 @@ pub(crate) struct DescribedTable {
 }
 
 /// Reads the description of the table `name`; `None` if there is no such table.
-pub(crate) async fn describe(access: &TableClient, name: &str) -> Result<Option<DescribedTable>> {
+pub(crate) async fn describe(
+    access: &DynamoTableClient,
+    name: &str,
+) -> Result<Option<DynamoTableDescription>> {
     let attempt = format!("open table {name}");
     match access
         .try_send(|client| client.describe_table().table_name(name).send())
@@ -65,15 +70,15 @@ pub(crate) async fn describe(access: &TableClient, name: &str) -> Result<Option<
 
 /// Reads the description of the data table. At a source, fails unless the table exists and is ready. At a destination,
 /// returns `None` if the table does not exist.
-pub(crate) async fn by_role(access: &TableClient) -> Result<Option<DescribedTable>> {
+pub(crate) async fn by_role(access: &DynamoTableClient) -> Result<Option<DynamoTableDescription>> {
     match access.options().role {
-        DynamoRole::Source => present(access).await.map(Some),
-        DynamoRole::Sink => describe(access, access.table()).await,
+        DynamoPipelineSide::Source => present(access).await.map(Some),
+        DynamoPipelineSide::Sink => describe(access, access.table()).await,
     }
 }
 
 /// Reads the description of the data table. Fails unless the table exists and is ready.
-pub(crate) async fn present(access: &TableClient) -> Result<DescribedTable> {
+pub(crate) async fn present(access: &DynamoTableClient) -> Result<DynamoTableDescription> {
     let name = access.table();
     match describe(access, name).await? {
         Some(table) if table.ready => Ok(table),
@@ -89,7 +94,7 @@ pub(crate) async fn present(access: &TableClient) -> Result<DescribedTable> {
 }
 
 /// Reads which attribute holds the expiry time of the data table's items; `None` if they do not expire.
-pub(crate) async fn expiry(access: &TableClient) -> Result<Option<String>> {
+pub(crate) async fn expiry(access: &DynamoTableClient) -> Result<Option<String>> {
     let attempt = format!("read the expiry setting of table {}", access.table());
     let answer = access
         .send(&attempt, |client| {
@@ -126,7 +131,7 @@ fn refuse_if_locked(table: &TableDescription) -> Result<()> {
     }))
 }
 
-fn read(table: &TableDescription) -> Result<DescribedTable> {
+fn read(table: &TableDescription) -> Result<DynamoTableDescription> {
     refuse_if_locked(table)?;
     let attributes = table.attribute_definitions();
     let key = table.key_schema();
@@ -135,7 +140,7 @@ fn read(table: &TableDescription) -> Result<DescribedTable> {
     let hash = hash.ok_or_else(|| {
         Error::corrupt("DynamoDB's description of the table has no partition key")
     })?;
-    let named = |part: &KeyAttributeShape| {
+    let named = |part: &KeyAttributeDefinition| {
         part.name == hash.name || range.as_ref().is_some_and(|range| range.name == part.name)
     };
     let others = attributes
@@ -154,7 +159,7 @@ fn read(table: &TableDescription) -> Result<DescribedTable> {
             .filter(|(read, write)| *read > 0 && *write > 0);
         units.filter(|_| !on_demand)
     };
-    let global = |index: &GlobalSecondaryIndexDescription| SecondaryIndexShape {
+    let global = |index: &GlobalSecondaryIndexDescription| SecondaryIndexDefinition {
         units: units_of(index.provisioned_throughput()),
         most: most_of(index.on_demand_throughput()),
         ..index_of(index.index_name(), index.key_schema(), index.projection())
@@ -175,7 +180,7 @@ fn read(table: &TableDescription) -> Result<DescribedTable> {
     let infrequent = table
         .table_class_summary()
         .and_then(|class| class.table_class());
-    Ok(DescribedTable {
+    Ok(DynamoTableDescription {
         id: table
             .table_id()
             .map_or_else(|| fallback_id(table), str::to_owned),
@@ -197,7 +202,7 @@ fn read(table: &TableDescription) -> Result<DescribedTable> {
         has_legacy_layout: attributes
             .iter()
             .any(|attribute| attribute.attribute_name() == "Key"),
-        shape: DynamoTableShape {
+        shape: DynamoTableDefinition {
             hash,
             range,
             others,
@@ -269,7 +274,7 @@ fn part(
     key: &[KeySchemaElement],
     role: &KeyType,
     attributes: &[AttributeDefinition],
-) -> Option<KeyAttributeShape> {
+) -> Option<KeyAttributeDefinition> {
     let name = key
         .iter()
         .find(|element| element.key_type() == role)?
@@ -280,14 +285,14 @@ fn part(
         .map(defined)
 }
 
-fn defined(attribute: &AttributeDefinition) -> KeyAttributeShape {
+fn defined(attribute: &AttributeDefinition) -> KeyAttributeDefinition {
     let kind = attribute
         .attribute_type()
         .as_str()
         .chars()
         .next()
         .unwrap_or('S');
-    KeyAttributeShape {
+    KeyAttributeDefinition {
         name: attribute.attribute_name().to_owned(),
         kind,
     }
@@ -297,7 +302,7 @@ fn index_of(
     name: Option<&str>,
     key: &[KeySchemaElement],
     projection: Option<&Projection>,
-) -> SecondaryIndexShape {
+) -> SecondaryIndexDefinition {
     let kind = projection.and_then(|projection| projection.projection_type());
     let element = |element: &KeySchemaElement| {
         (
@@ -305,14 +310,14 @@ fn index_of(
             *element.key_type() == KeyType::Hash,
         )
     };
-    SecondaryIndexShape {
+    SecondaryIndexDefinition {
         name: name.unwrap_or_default().to_owned(),
         key: key.iter().map(element).collect(),
         projection: kind.map_or("ALL", |kind| kind.as_str()).to_owned(),
         include: projection
             .map(|projection| projection.non_key_attributes().to_vec())
             .unwrap_or_default(),
-        ..SecondaryIndexShape::default()
+        ..SecondaryIndexDefinition::default()
     }
 }
 

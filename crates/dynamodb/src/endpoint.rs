@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use driftless_core::convert::ItemSizeLimit;
 use driftless_core::endpoint::{
-    BackendInspector, FreshLogin, GlobalTableReplicas, ItemCapacity, PipelineOptions, SideSummary,
-    SinkEndpoint, SourceEndpoint, settings_of,
+    BackendInspector, EndpointSummary, GlobalTableReplicas, ItemSizeLimitProbe, NewConnectionProbe,
+    PipelineOptions, SinkEndpoint, SourceEndpoint, settings_of,
 };
 use driftless_core::model::{CheckFinding, Checkpoint, DataLayout, SourceTable};
 use driftless_core::polling_source;
@@ -13,31 +13,31 @@ use driftless_core::source::BoxedFuture;
 use serde_json::Value;
 
 use crate::{
-    DynamoOptions, DynamoRole, DynamoSink, DynamoSource, DynamoStore, TableClient, capacity_units,
-    check, describe_table, iam, server_clock,
+    DynamoOptions, DynamoPipelineSide, DynamoSink, DynamoSource, DynamoStore, DynamoTableClient,
+    capacity_units, check, describe_table, iam, server_clock,
 };
 
 pub(crate) fn source(settings: &DynamoOptions, pipeline: &PipelineOptions<'_>) -> SourceEndpoint {
     let access = access(
         settings,
         pipeline,
-        DynamoRole::Source,
+        DynamoPipelineSide::Source,
         u32::try_from(pipeline.readers).unwrap_or(u32::MAX),
     );
     let source = Arc::new(DynamoSource::new(&access));
     let store = polling_source::observed(settings.place(), Arc::new(DynamoStore::new(&access)));
     SourceEndpoint {
         policy: Some(iam::policy(&options_in_region(&access))),
-        inspector: Arc::new(TableInspector { access }),
+        inspector: Arc::new(DynamoInspector { access }),
         ..SourceEndpoint::new(settings.place(), source, store)
     }
 }
 
 pub(crate) fn sink(settings: &DynamoOptions, pipeline: &PipelineOptions<'_>) -> SinkEndpoint {
-    let access = access(settings, pipeline, DynamoRole::Sink, 1);
+    let access = access(settings, pipeline, DynamoPipelineSide::Sink, 1);
     let sink = Arc::new(DynamoSink::new(&access));
     let store = Arc::new(DynamoStore::new(&access));
-    let capacity = ItemCapacity {
+    let capacity = ItemSizeLimitProbe {
         limit: "DynamoDB accepts items of at most 400 KiB, with keys of at most 1016 bytes in UTF-8",
         largest: ItemSizeLimit::default(),
         unit_price: Some(crate::cost::WRITE_UNIT),
@@ -54,7 +54,7 @@ pub(crate) fn sink(settings: &DynamoOptions, pipeline: &PipelineOptions<'_>) -> 
         policy: Some(iam::policy(&options)),
         server_policy: Some(iam::server_policy(&options)),
         capacity: Some(capacity),
-        inspector: Arc::new(TableInspector { access }),
+        inspector: Arc::new(DynamoInspector { access }),
         ..SinkEndpoint::new(settings.place(), sink, store)
     }
 }
@@ -62,18 +62,18 @@ pub(crate) fn sink(settings: &DynamoOptions, pipeline: &PipelineOptions<'_>) -> 
 fn access(
     settings: &DynamoOptions,
     pipeline: &PipelineOptions<'_>,
-    role: DynamoRole,
+    role: DynamoPipelineSide,
     readers: u32,
-) -> TableClient {
+) -> DynamoTableClient {
     let heartbeat_prefix =
         (settings.layout == DataLayout::Cluster).then_some(pipeline.heartbeat_prefix);
     let source = settings_of::<DynamoOptions>(pipeline.source)
-        .filter(|_| role == DynamoRole::Sink)
+        .filter(|_| role == DynamoPipelineSide::Sink)
         .cloned()
         .map(Box::new);
     let manage_stream = pipeline.manage.stream;
     let pipeline = pipeline.name.to_owned();
-    TableClient::new(&DynamoOptions {
+    DynamoTableClient::new(&DynamoOptions {
         pipeline,
         role,
         readers,
@@ -86,7 +86,7 @@ fn access(
 
 /// Returns the options for an IAM policy. Its ARNs contain the region, so a region that is set only in the
 /// environment is filled in.
-fn options_in_region(access: &TableClient) -> DynamoOptions {
+fn options_in_region(access: &DynamoTableClient) -> DynamoOptions {
     let mut options = access.options().clone();
     if options.region.is_none() && options.profile.is_none() {
         let named = |name: &str| std::env::var(name).ok().filter(|region| !region.is_empty());
@@ -96,12 +96,12 @@ fn options_in_region(access: &TableClient) -> DynamoOptions {
 }
 
 /// Implements [`BackendInspector`] for one table.
-struct TableInspector {
-    access: TableClient,
+struct DynamoInspector {
+    access: DynamoTableClient,
 }
 
-impl BackendInspector for TableInspector {
-    fn log_in(&self) -> BoxedFuture<'_, FreshLogin> {
+impl BackendInspector for DynamoInspector {
+    fn log_in(&self) -> BoxedFuture<'_, NewConnectionProbe> {
         Box::pin(async {
             let open = describe_table::by_role(&self.access)
                 .await?
@@ -116,7 +116,7 @@ impl BackendInspector for TableInspector {
                 None => open.is_some(),
             };
 
-            Ok(FreshLogin {
+            Ok(NewConnectionProbe {
                 has_moved,
                 problem: None,
             })
@@ -168,12 +168,12 @@ impl BackendInspector for TableInspector {
         Box::pin(async { Ok(Box::pin(check::findings(&self.access)).await) })
     }
 
-    fn facts<'a>(&'a self, _tables: &'a [Arc<SourceTable>]) -> BoxedFuture<'a, SideSummary> {
+    fn facts<'a>(&'a self, _tables: &'a [Arc<SourceTable>]) -> BoxedFuture<'a, EndpointSummary> {
         Box::pin(async {
             let access = &self.access;
-            let mut facts = SideSummary {
+            let mut facts = EndpointSummary {
                 clock_ahead: server_clock::ahead(access).await?,
-                ..SideSummary::default()
+                ..EndpointSummary::default()
             };
             // Teleport sets the expiry of its own tables, so only a raw table's expiry needs a check.
             if access.options().layout == DataLayout::Raw

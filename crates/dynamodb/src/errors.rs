@@ -16,9 +16,9 @@ use driftless_aws::errors::{DENIED, because, chain, describe_response, find_caus
 use driftless_core::error::{Error, ErrorKind, root_cause};
 
 /// The error type of any call of the AWS client.
-pub trait ApiError: ProvideErrorMetadata + StdError + Send + Sync + 'static {}
+pub trait AwsSdkError: ProvideErrorMetadata + StdError + Send + Sync + 'static {}
 
-impl<E: ProvideErrorMetadata + StdError + Send + Sync + 'static> ApiError for E {}
+impl<E: ProvideErrorMetadata + StdError + Send + Sync + 'static> AwsSdkError for E {}
 
 /// The cause of an error, for callers that react differently to some causes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -62,7 +62,9 @@ pub(crate) enum DynamoErrorCause {
 }
 
 /// Returns the cause of an error of the AWS client.
-pub(crate) fn cause<E: ApiError, R: Debug + 'static>(error: &SdkError<E, R>) -> DynamoErrorCause {
+pub(crate) fn cause<E: AwsSdkError, R: Debug + 'static>(
+    error: &SdkError<E, R>,
+) -> DynamoErrorCause {
     match error {
         SdkError::ServiceError(service) => {
             let meta = service.err();
@@ -207,7 +209,7 @@ impl IndexMismatch {
 }
 
 /// Translates an error of the AWS client. `attempt` says what was being done.
-pub(crate) fn translate_error<E: ApiError, R: Debug + 'static>(
+pub(crate) fn translate_error<E: AwsSdkError, R: Debug + 'static>(
     attempt: &str,
     error: &SdkError<E, R>,
 ) -> Error {

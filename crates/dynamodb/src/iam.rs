@@ -4,7 +4,7 @@ use driftless_aws::{allow_key, partition};
 use driftless_core::model::DataLayout;
 use serde_json::{Value, json};
 
-use crate::options::{DynamoOptions, DynamoRole};
+use crate::options::{DynamoOptions, DynamoPipelineSide};
 
 /// The IAM actions that a Teleport auth server needs on its table and the table's stream. Taken from "DynamoDB backend"
 /// in Teleport's reference. `CreateTable` is left out: with a wrong name or region, the server would create an empty
@@ -89,7 +89,7 @@ pub(crate) fn grants(options: &DynamoOptions) -> Vec<(IamResource, Vec<&'static 
         "DescribeContinuousBackups",
         "BatchGetItem",
     ];
-    if options.role == DynamoRole::Source {
+    if options.role == DynamoPipelineSide::Source {
         table.push(if options.layout == DataLayout::Raw {
             "Scan"
         } else {
@@ -140,8 +140,10 @@ pub(crate) fn grants(options: &DynamoOptions) -> Vec<(IamResource, Vec<&'static 
 pub(crate) fn key_actions(options: &DynamoOptions) -> &'static [&'static str] {
     match (&options.kms_key, options.role) {
         (None, _) => &[],
-        (Some(_), DynamoRole::Source) => &["kms:Decrypt"],
-        (Some(_), DynamoRole::Sink) => &["kms:Decrypt", "kms:DescribeKey", "kms:CreateGrant"],
+        (Some(_), DynamoPipelineSide::Source) => &["kms:Decrypt"],
+        (Some(_), DynamoPipelineSide::Sink) => {
+            &["kms:Decrypt", "kms:DescribeKey", "kms:CreateGrant"]
+        }
     }
 }
 
@@ -175,7 +177,7 @@ mod tests {
     fn iam_policy_grants_the_minimum_on_named_tables() {
         let options = DynamoOptions {
             region: Some("cn-north-1".into()),
-            ..DynamoOptions::new("s", DynamoRole::Source, "teleport")
+            ..DynamoOptions::new("s", DynamoPipelineSide::Source, "teleport")
         };
         let text = policy(&options).to_string();
         assert!(
@@ -200,13 +202,22 @@ mod tests {
             text.contains("dynamodb:UpdateTable\"") && text.contains("sts:AssumeRole"),
             "{text}"
         );
-        let sink = policy(&DynamoOptions::new("s", DynamoRole::Sink, "teleport")).to_string();
+        let sink = policy(&DynamoOptions::new(
+            "s",
+            DynamoPipelineSide::Sink,
+            "teleport",
+        ))
+        .to_string();
         assert!(
             sink.contains("table/teleport_driftless\"") && !sink.contains("table/*"),
             "{sink}"
         );
-        let server =
-            server_policy(&DynamoOptions::new("s", DynamoRole::Sink, "teleport")).to_string();
+        let server = server_policy(&DynamoOptions::new(
+            "s",
+            DynamoPipelineSide::Sink,
+            "teleport",
+        ))
+        .to_string();
         assert!(
             server.contains("table/teleport/stream/*\"")
                 && server.contains("table/teleport_driftless\""),

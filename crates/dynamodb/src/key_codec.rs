@@ -17,7 +17,7 @@ use driftless_core::model::{DataLayout, SourceTable, shown};
 
 use crate::body::ItemAttributes;
 use crate::canonical_number::canonical;
-use crate::table_shape::{DynamoTableShape, HASH, KeyAttributeShape, PATH};
+use crate::table_shape::{DynamoTableDefinition, HASH, KeyAttributeDefinition, PATH};
 /// The value of the partition key in all of Teleport's items. Every sort key begins with it, too.
 pub(crate) const TELEPORT: &str = "teleport";
 /// The exclusive upper bound of Teleport's sort keys.
@@ -31,7 +31,7 @@ pub(crate) enum DynamoKeyCodec {
     /// The key is stored in `HashKey` and `FullPath`, as Teleport does it.
     Teleport,
     /// The key is stored in the table's own key attributes: the partition key, and the sort key if there is one.
-    Raw(KeyAttributeShape, Option<KeyAttributeShape>),
+    Raw(KeyAttributeDefinition, Option<KeyAttributeDefinition>),
 }
 
 impl DynamoKeyCodec {
@@ -39,12 +39,12 @@ impl DynamoKeyCodec {
     pub(crate) fn of(layout: DataLayout, table: &SourceTable) -> Result<Self> {
         match layout {
             DataLayout::Cluster => Ok(Self::Teleport),
-            DataLayout::Raw => Ok(Self::raw(&DynamoTableShape::decode(&table.shape)?)),
+            DataLayout::Raw => Ok(Self::raw(&DynamoTableDefinition::decode(&table.shape)?)),
         }
     }
 
     /// Returns how a raw table of this `shape` stores keys.
-    pub(crate) fn raw(shape: &DynamoTableShape) -> Self {
+    pub(crate) fn raw(shape: &DynamoTableDefinition) -> Self {
         Self::Raw(shape.hash.clone(), shape.range.clone())
     }
 
@@ -143,7 +143,11 @@ fn sort_key(key: &[u8]) -> Result<String> {
     Ok(format!("{TELEPORT}{text}"))
 }
 
-fn put(value: Option<&AttributeValue>, part: &KeyAttributeShape, key: &mut Vec<u8>) -> Result<()> {
+fn put(
+    value: Option<&AttributeValue>,
+    part: &KeyAttributeDefinition,
+    key: &mut Vec<u8>,
+) -> Result<()> {
     let number;
     let bytes = match (part.kind, value) {
         ('S', Some(AttributeValue::S(text))) => text.as_bytes(),
@@ -164,7 +168,7 @@ fn put(value: Option<&AttributeValue>, part: &KeyAttributeShape, key: &mut Vec<u
     Ok(())
 }
 
-fn take(rest: &mut &[u8], part: &KeyAttributeShape) -> Result<AttributeValue> {
+fn take(rest: &mut &[u8], part: &KeyAttributeDefinition) -> Result<AttributeValue> {
     let (kind, tail) = rest.split_first().ok_or_else(not_a_key)?;
     let (length, tail) = tail.split_first_chunk().ok_or_else(not_a_key)?;
     let length = usize::try_from(u32::from_be_bytes(*length)).map_err(|_| not_a_key())?;
@@ -271,7 +275,7 @@ mod tests {
     }
 
     fn audit() -> DynamoKeyCodec {
-        let part = |name: &str, kind| KeyAttributeShape {
+        let part = |name: &str, kind| KeyAttributeDefinition {
             name: name.into(),
             kind,
         };

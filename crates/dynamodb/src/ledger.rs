@@ -31,7 +31,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use aws_sdk_dynamodb::types::AttributeValue;
-use driftless_core::conditional_sink::StoredPipeline;
+use driftless_core::conditional_sink::StoredPipelineRecords;
 use driftless_core::error::Result;
 use driftless_core::ledger::slot_of;
 use driftless_core::model::versioned_document::damaged;
@@ -80,7 +80,7 @@ pub struct DynamoLaneRecord {
 
 /// The positions that a commit writes: into the lane's own item, and into slots.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
-pub(crate) struct PositionWrites {
+pub(crate) struct CheckpointPositionWrites {
     pub ahead: InlinePositions,
     pub slots: Vec<(usize, Checkpoint)>,
 }
@@ -159,7 +159,7 @@ pub(crate) fn writes(
     checkpoint: &Checkpoint,
     ahead: &mut BTreeSet<PartitionId>,
     room: usize,
-) -> PositionWrites {
+) -> CheckpointPositionWrites {
     let mut written = Vec::new();
     if ahead.len() > AHEAD {
         let mut waiting = [0_usize; SLOTS];
@@ -177,7 +177,7 @@ pub(crate) fn writes(
             .names(partition)
             .then(|| checkpoint.get(partition).clone())
     };
-    PositionWrites {
+    CheckpointPositionWrites {
         ahead: ahead
             .iter()
             .map(|partition| (partition.clone(), at(partition)))
@@ -249,7 +249,9 @@ impl DynamoLaneRecord {
 }
 
 /// Reads all items of a pipeline; `None` if the pipeline's main record is not among them.
-pub(crate) fn read(items: &[ItemAttributes]) -> Result<Option<StoredPipeline<DynamoLedgerFields>>> {
+pub(crate) fn read(
+    items: &[ItemAttributes],
+) -> Result<Option<StoredPipelineRecords<DynamoLedgerFields>>> {
     let named = items
         .iter()
         .map(|item| Ok((text(item, RECORD)?, item)))
@@ -314,7 +316,7 @@ pub(crate) fn read(items: &[ItemAttributes]) -> Result<Option<StoredPipeline<Dyn
     for (number, lane) in claimed.into_iter().filter(|(_, lane)| lane.epoch > 0) {
         *found.lane_mut(number)? = lane.record();
     }
-    Ok(Some(StoredPipeline { record: found, own }))
+    Ok(Some(StoredPipelineRecords { record: found, own }))
 }
 
 /// Decodes the item of a manifest.
@@ -378,7 +380,7 @@ mod tests {
     use super::*;
 
     fn main_item() -> ItemAttributes {
-        let scope = driftless_core::model::PipelineScope {
+        let scope = driftless_core::model::StoredPipelineSettings {
             layout: "l".into(),
             extent: String::new(),
             lanes: 2,
@@ -428,7 +430,7 @@ mod tests {
             positions("s", &at("d1", 1, in_slot), &reached("99")),
         ];
 
-        let StoredPipeline { record, own } = read(&items).unwrap().unwrap();
+        let StoredPipelineRecords { record, own } = read(&items).unwrap().unwrap();
         assert_eq!((own.version, &own.division[..]), (9, "d2"));
         assert_eq!(own.leftovers, ["lane/d1/0", &format!("at/d1/1/{in_slot}")]);
         assert_eq!(

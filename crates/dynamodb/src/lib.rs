@@ -62,10 +62,10 @@ mod writer;
 
 use std::sync::Arc;
 
-pub use connect::TableClient;
+pub use connect::DynamoTableClient;
 use driftless_core::endpoint::BackendRegistration;
 use driftless_core::model::BackendName;
-pub use options::{CaptureSetting, DynamoOptions, DynamoRole};
+pub use options::{DynamoCaptureSetting, DynamoOptions, DynamoPipelineSide};
 pub use sink::DynamoSink;
 pub use source::DynamoSource;
 pub use store::DynamoStore;

@@ -9,7 +9,7 @@ use driftless_core::timing::TimingSettings;
 
 /// The side of a pipeline that the table is on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum DynamoRole {
+pub enum DynamoPipelineSide {
     /// The source. Its items are only read.
     Source,
     /// The destination.
@@ -18,7 +18,7 @@ pub enum DynamoRole {
 
 /// How driftless finds the changes of a Teleport table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum CaptureSetting {
+pub enum DynamoCaptureSetting {
     /// By the stream, but by passes while auth servers leave no room there.
     Auto,
     /// Only by the stream.
@@ -38,7 +38,7 @@ pub(crate) const STREAM_SETTLE: Duration = Duration::from_secs(2);
 
 /// The configured billing of a new table.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct BillingSetting {
+pub struct DynamoBillingSetting {
     /// True for provisioned units, false for an on-demand table, `None` for the same as the source's table.
     pub provisioned: Option<bool>,
     /// Provisioned read units a second, if they are configured.
@@ -47,7 +47,7 @@ pub struct BillingSetting {
     pub write: Option<i64>,
 }
 
-impl BillingSetting {
+impl DynamoBillingSetting {
     /// Teleport's default for provisioned units, for reads and for writes.
     const UNITS: i64 = 10;
 
@@ -70,7 +70,7 @@ pub struct DynamoOptions {
     /// stream.
     pub pipeline: String,
     /// Which side the table is on.
-    pub role: DynamoRole,
+    pub role: DynamoPipelineSide,
     /// The table's name.
     pub table: String,
     /// How the table stores items.
@@ -102,7 +102,7 @@ pub struct DynamoOptions {
     /// How many pipelines read the table at the same time, each with its own rate limit.
     pub readers: u32,
     /// How changes are found.
-    pub changes: CaptureSetting,
+    pub changes: DynamoCaptureSetting,
     /// The prefix of the keys under which the other readers of the stream write their heartbeats, if they do.
     pub heartbeat_prefix: Option<&'static [u8]>,
     /// The shortest pause between an answer of a shard and the next request to it.
@@ -112,7 +112,7 @@ pub struct DynamoOptions {
     /// Whether driftless may turn on the source table's stream if it is off.
     pub manage_stream: bool,
     /// How a new table is billed.
-    pub capacity: BillingSetting,
+    pub capacity: DynamoBillingSetting,
     /// Whether a new table gets continuous backups, with which it can be restored to any moment.
     pub recoverable: bool,
     /// The KMS key of a new table.
@@ -125,7 +125,7 @@ pub struct DynamoOptions {
 
 impl DynamoOptions {
     /// Returns the default options for the table `table`. `pipeline` is the name of the pipeline.
-    pub fn new(pipeline: &str, role: DynamoRole, table: &str) -> Self {
+    pub fn new(pipeline: &str, role: DynamoPipelineSide, table: &str) -> Self {
         Self {
             pipeline: pipeline.to_owned(),
             role,
@@ -144,12 +144,12 @@ impl DynamoOptions {
             keys: None,
             read_limit: None,
             readers: 1,
-            changes: CaptureSetting::Auto,
+            changes: DynamoCaptureSetting::Auto,
             heartbeat_prefix: None,
             reader_pause: READER_PAUSE,
             stream_settle: STREAM_SETTLE,
             manage_stream: false,
-            capacity: BillingSetting::default(),
+            capacity: DynamoBillingSetting::default(),
             recoverable: false,
             kms_key: None,
             source: None,
@@ -210,7 +210,7 @@ impl DynamoOptions {
     /// set. Otherwise, at a source, it is a third of `provisioned`, which leaves most of the capacity to the source's
     /// own application. A Teleport source gets at most `SHARED_UNITS` by default, even if its table is on-demand.
     pub fn max_read_units(&self, provisioned: Option<i64>) -> Option<u32> {
-        let is_source = self.role == DynamoRole::Source;
+        let is_source = self.role == DynamoPipelineSide::Source;
         let shared = (is_source && self.layout == DataLayout::Cluster).then_some(SHARED_UNITS);
         let third = provisioned
             .filter(|_| is_source)

@@ -16,13 +16,13 @@ use futures_util::future::join_all;
 use tokio::sync::Semaphore;
 
 use crate::body::ItemAttributes;
-use crate::connect::{SdkResult, TableClient};
-use crate::describe_table::DescribedTable;
-use crate::errors::{ApiError, DynamoErrorCause, cause};
+use crate::connect::{DynamoTableClient, SdkResult};
+use crate::describe_table::DynamoTableDescription;
+use crate::errors::{AwsSdkError, DynamoErrorCause, cause};
 use crate::iam::{self, IamResource};
-use crate::options::CaptureSetting;
-use crate::stream::{ReadError, StreamsClient};
-use crate::table_shape::{DynamoTableShape, KeyAttributeShape};
+use crate::options::DynamoCaptureSetting;
+use crate::stream::{DynamoStreamsClient, ShardReadError};
+use crate::table_shape::{DynamoTableDefinition, KeyAttributeDefinition};
 use crate::{create_tables, transaction};
 
 const NEVER: &str = "attribute_exists(#key) AND attribute_not_exists(#key)";
@@ -32,8 +32,8 @@ const AT_ONCE: usize = 3;
 
 /// Returns an error for each right that is missing, and names those that were not tried.
 pub(crate) async fn findings(
-    access: &TableClient,
-    table: Option<&DescribedTable>,
+    access: &DynamoTableClient,
+    table: Option<&DynamoTableDescription>,
 ) -> Vec<CheckFinding> {
     let options = access.options();
     let mut found = Vec::new();
@@ -44,12 +44,12 @@ pub(crate) async fn findings(
             IamResource::Table => (
                 &options.table,
                 table.map_or_else(
-                    || DynamoTableShape::teleport(None),
+                    || DynamoTableDefinition::teleport(None),
                     |table| table.shape.clone(),
                 ),
             ),
             IamResource::Checkpoints => (&options.checkpoints, create_tables::checkpoint_shape()),
-            IamResource::Stream if options.changes == CaptureSetting::Compare => continue,
+            IamResource::Stream if options.changes == DynamoCaptureSetting::Compare => continue,
             IamResource::Stream => {
                 match try_stream(access, table).await {
                     Ok(true) => {}
@@ -60,7 +60,7 @@ pub(crate) async fn findings(
             }
         };
 
-        let probe = TableProbe {
+        let probe = TablePermissionProbe {
             access,
             name,
             shape,
@@ -101,11 +101,14 @@ pub(crate) async fn findings(
 }
 
 /// Reads one page, if the table has a stream. Prefers a closed shard, which no auth server reads.
-async fn try_stream(access: &TableClient, table: Option<&DescribedTable>) -> Result<bool> {
+async fn try_stream(
+    access: &DynamoTableClient,
+    table: Option<&DynamoTableDescription>,
+) -> Result<bool> {
     let Some(arn) = table.and_then(|table| table.stream.as_ref()) else {
         return Ok(false);
     };
-    let streams = StreamsClient::new(access);
+    let streams = DynamoStreamsClient::new(access);
     let listing = streams.list(arn).await?;
     let Some(shard) = listing.shards.iter().max_by_key(|shard| shard.closed) else {
         return Ok(false);
@@ -113,20 +116,20 @@ async fn try_stream(access: &TableClient, table: Option<&DescribedTable>) -> Res
 
     let iterator = streams.prove(arn, &shard.id, None).await?;
     match streams.page(&shard.id, &iterator).await {
-        Err(ReadError::Permanent(error)) => Err(error),
-        Err(ReadError::Transient(_)) => Ok(false),
+        Err(ShardReadError::Permanent(error)) => Err(error),
+        Err(ShardReadError::Transient(_)) => Ok(false),
         _ => Ok(true),
     }
 }
 
-struct TableProbe<'a> {
-    access: &'a TableClient,
+struct TablePermissionProbe<'a> {
+    access: &'a DynamoTableClient,
     name: &'a str,
-    shape: DynamoTableShape,
+    shape: DynamoTableDefinition,
     turns: Semaphore,
 }
 
-impl TableProbe<'_> {
+impl TablePermissionProbe<'_> {
     /// Returns false if `action` cannot be tried without an effect.
     async fn try_action(&self, action: &str) -> Result<bool> {
         let name = self.name;
@@ -237,7 +240,7 @@ impl TableProbe<'_> {
             .collect()
     }
 
-    async fn send<T, E: ApiError, F>(&self, request: impl Fn(Client) -> F) -> Result<bool>
+    async fn send<T, E: AwsSdkError, F>(&self, request: impl Fn(Client) -> F) -> Result<bool>
     where
         F: Future<Output = SdkResult<T, E>>,
     {
@@ -259,7 +262,7 @@ impl TableProbe<'_> {
     }
 }
 
-fn value_of(part: &KeyAttributeShape) -> AttributeValue {
+fn value_of(part: &KeyAttributeDefinition) -> AttributeValue {
     match part.kind {
         'N' => AttributeValue::N("0".to_owned()),
         'B' => AttributeValue::B(Blob::new(PROBE)),

@@ -43,7 +43,7 @@ impl KeyPrefixRange {
 
 /// Which keys of a range to return.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum KeyQuery {
+pub(crate) enum KeyProbeQuery {
     /// The first keys of the range, at most this many.
     First(usize),
     /// The last key of the range.
@@ -51,18 +51,23 @@ pub(crate) enum KeyQuery {
 }
 
 /// Sends the requests for keys, and counts how many more are allowed.
-struct KeyProber<A> {
+struct RangeSplitKeyProber<A> {
     ask: A,
     left: Mutex<usize>,
 }
 
-impl<A, F> KeyProber<A>
+impl<A, F> RangeSplitKeyProber<A>
 where
-    A: Fn(String, String, KeyQuery) -> F,
+    A: Fn(String, String, KeyProbeQuery) -> F,
     F: Future<Output = Result<Vec<String>>>,
 {
     /// Returns `None` if no more requests are allowed.
-    async fn ask(&self, from: &str, end: &str, query: KeyQuery) -> Result<Option<Vec<String>>> {
+    async fn ask(
+        &self,
+        from: &str,
+        end: &str,
+        query: KeyProbeQuery,
+    ) -> Result<Option<Vec<String>>> {
         match &mut *self.left.lock() {
             0 => return Ok(None),
             left => *left -= 1,
@@ -76,7 +81,7 @@ where
     /// `None` if the requests run out.
     async fn split(&self, whole: &KeyPrefixRange) -> Result<Option<Vec<KeyPrefixRange>>> {
         let Some(last) = self
-            .ask(&whole.first, &whole.end, KeyQuery::Last)
+            .ask(&whole.first, &whole.end, KeyProbeQuery::Last)
             .await?
             .and_then(|mut keys| keys.pop())
         else {
@@ -92,7 +97,7 @@ where
         let mut from = whole.first.clone();
         while from <= last {
             let Some(keys) = self
-                .ask(&from, &whole.end, KeyQuery::First(PROBE_KEYS))
+                .ask(&from, &whole.end, KeyProbeQuery::First(PROBE_KEYS))
                 .await?
             else {
                 return Ok(None);
@@ -123,12 +128,12 @@ where
 }
 
 /// Divides the keys from `from` up to `end` into at most `parts` parts. Returns the boundaries: the first key of each
-/// part after the first. The callback `ask` reads the first keys or the last key of a range, as the [`KeyQuery`] says.
+/// part after the first. The callback `ask` reads the first keys or the last key of a range, as the [`KeyProbeQuery`] says.
 pub(crate) async fn cuts<F>(
     from: &str,
     end: &str,
     parts: usize,
-    ask: impl Fn(String, String, KeyQuery) -> F,
+    ask: impl Fn(String, String, KeyProbeQuery) -> F,
 ) -> Result<Vec<String>>
 where
     F: Future<Output = Result<Vec<String>>>,
@@ -136,12 +141,12 @@ where
     if parts < 2 {
         return Ok(Vec::new());
     }
-    let prober = KeyProber {
+    let prober = RangeSplitKeyProber {
         ask,
         left: Mutex::new(REQUESTS),
     };
     let seen = prober
-        .ask(from, end, KeyQuery::First(PROBE_KEYS))
+        .ask(from, end, KeyProbeQuery::First(PROBE_KEYS))
         .await?
         .unwrap_or_default();
     let Some(first) = seen.first() else {
@@ -246,11 +251,11 @@ mod tests {
 
     fn cut(keys: &BTreeSet<String>, parts: usize) -> (Vec<usize>, usize) {
         let read = Cell::new(0);
-        let ask = |from: String, end: String, query: KeyQuery| {
+        let ask = |from: String, end: String, query: KeyProbeQuery| {
             let range = keys.range(from..end);
             let found: Vec<_> = match query {
-                KeyQuery::First(most) => range.take(most).cloned().collect(),
-                KeyQuery::Last => range.last().cloned().into_iter().collect(),
+                KeyProbeQuery::First(most) => range.take(most).cloned().collect(),
+                KeyProbeQuery::Last => range.last().cloned().into_iter().collect(),
             };
             read.set(read.get() + found.len());
             async move { Ok(found) }

@@ -1,7 +1,7 @@
 //! Limits requests to a number of capacity units a second, and backs off while the service throttles.
 //!
 //! The units of a request are known only when it is answered. So the next request waits until the average rate is
-//! within the limit again. When the service throttles, all users of one [`RateLimit`] pause longer before each request.
+//! within the limit again. When the service throttles, all users of one [`CapacityRateLimiter`] pause longer before each request.
 //! Every request that succeeds makes the pause a little shorter.
 
 use std::time::Duration;
@@ -20,10 +20,10 @@ const ROUND_TRIP: Duration = Duration::from_millis(250);
 
 /// The rate limit that all users of one table share.
 #[derive(Debug)]
-pub struct RateLimit(Mutex<RateState>);
+pub struct CapacityRateLimiter(Mutex<RateLimiterState>);
 
 #[derive(Debug)]
-struct RateState {
+struct RateLimiterState {
     /// How many units a second may be taken; `None` if there is no limit.
     limit: Option<u32>,
     /// How long unused units stay available for a burst.
@@ -33,10 +33,10 @@ struct RateState {
     pause: Duration,
 }
 
-impl RateLimit {
+impl CapacityRateLimiter {
     /// Creates a limit of `limit` units a second. `None` means no limit.
     pub fn new(limit: Option<u32>) -> Self {
-        Self(Mutex::new(RateState {
+        Self(Mutex::new(RateLimiterState {
             limit,
             burst: Duration::ZERO,
             next_at: Instant::now(),
@@ -94,7 +94,7 @@ impl RateLimit {
         state.pause = (state.pause * 2).clamp(FIRST, LONGEST);
     }
 
-    fn lock(&self) -> MutexGuard<'_, RateState> {
+    fn lock(&self) -> MutexGuard<'_, RateLimiterState> {
         self.0.lock()
     }
 }
@@ -111,7 +111,7 @@ mod tests {
 
     #[tokio::test]
     async fn rate_limit_waits_for_consumed_units() {
-        let rate_limit = RateLimit::new(Some(1_000));
+        let rate_limit = CapacityRateLimiter::new(Some(1_000));
         let begun = Instant::now();
         for _ in 0..5 {
             rate_limit.wait().await;
@@ -127,7 +127,7 @@ mod tests {
 
     #[tokio::test]
     async fn unused_units_are_saved_up_only_once() {
-        let rate_limit = RateLimit::new(None);
+        let rate_limit = CapacityRateLimiter::new(None);
         for _ in 0..10 {
             rate_limit.limit(Some(2), Duration::from_secs(1));
             rate_limit.wait().await;
@@ -145,7 +145,7 @@ mod tests {
 
     #[test]
     fn throttling_adds_a_pause_that_successes_remove() {
-        let rate_limit = RateLimit::new(None);
+        let rate_limit = CapacityRateLimiter::new(None);
         rate_limit.throttled();
         assert_eq!(rate_limit.lock().pause, FIRST);
         for _ in 0..20 {

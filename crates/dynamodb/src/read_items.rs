@@ -16,13 +16,13 @@ use tokio::time::sleep;
 use crate::body::{
     ItemAttributes, {self},
 };
-use crate::connect::TableClient;
+use crate::connect::DynamoTableClient;
 use crate::key_codec::{
     DynamoKeyCodec, PATH_END, TELEPORT, {self},
 };
 use crate::ledger::s;
 use crate::range_split::{
-    KeyQuery, {self},
+    KeyProbeQuery, {self},
 };
 use crate::server_clock::local_time;
 use crate::stream::reader_limit::AuthServerExpiries;
@@ -39,29 +39,29 @@ const LOOKUPS: usize = 5;
 /// LIMIT: how often to ask again for items that an answer left out.
 const TRIES: u32 = 40;
 
-/// LIMIT: the fewest keys for which [`TableReader::by_range`] queries a range instead of single keys.
+/// LIMIT: the fewest keys for which [`DynamoItemReader::by_range`] queries a range instead of single keys.
 const MANY: usize = 16;
-/// LIMIT: [`TableReader::by_range`] queries a range only if the mean item is smaller than this many bytes. A lookup by
+/// LIMIT: [`DynamoItemReader::by_range`] queries a range only if the mean item is smaller than this many bytes. A lookup by
 /// key costs a whole read unit (4 KiB) even for a small item, so a query of small items is cheaper.
 const SMALL: usize = 2 << 10;
 /// LIMIT: how many items a range query may read for each requested item that it finds. Above this ratio,
-/// [`TableReader::by_range`] stops, and the remaining keys are looked up directly.
+/// [`DynamoItemReader::by_range`] stops, and the remaining keys are looked up directly.
 const SPARSE: usize = 4;
 
 /// The items of a page, and the key after which the next page starts. The last page has no such key.
 pub(crate) type ItemPage = (Vec<ItemAttributes>, Option<ItemAttributes>);
 
-pub(crate) struct TableReader {
-    pub access: TableClient,
+pub(crate) struct DynamoItemReader {
+    pub access: DynamoTableClient,
     /// The estimated size of a large row, in bytes.
     large: AtomicUsize,
     /// The estimated size of an ordinary row, in bytes.
     mean: AtomicUsize,
 }
 
-impl TableReader {
+impl DynamoItemReader {
     /// Creates a reader of a table. Sends no request.
-    pub(crate) fn new(access: &TableClient) -> Self {
+    pub(crate) fn new(access: &DynamoTableClient) -> Self {
         Self {
             access: access.clone(),
             large: AtomicUsize::new(1 << 10),
@@ -153,24 +153,24 @@ impl TableReader {
     /// Whether the table has any of Teleport's items.
     pub(crate) async fn has_teleport_items(&self) -> Result<bool> {
         Ok(!self
-            .paths(TELEPORT, PATH_END, KeyQuery::First(1))
+            .paths(TELEPORT, PATH_END, KeyProbeQuery::First(1))
             .await?
             .is_empty())
     }
 
     /// Reads the first or the last sort keys from `from` (included) to `to` (excluded). Reads with eventual
     /// consistency, which takes half as many read units.
-    async fn paths(&self, from: &str, to: &str, wanted: KeyQuery) -> Result<Vec<String>> {
+    async fn paths(&self, from: &str, to: &str, wanted: KeyProbeQuery) -> Result<Vec<String>> {
         self.access.reads().wait().await;
         let limit = match wanted {
-            KeyQuery::First(most) => i32::try_from(most).unwrap_or(i32::MAX),
+            KeyProbeQuery::First(most) => i32::try_from(most).unwrap_or(i32::MAX),
             // Two, because the query includes the upper bound, which is not part of the range.
-            KeyQuery::Last => 2,
+            KeyProbeQuery::Last => 2,
         };
         let query = |client: Client| {
             let request = self.between(&client, from, to).projection_expression(PATH);
             request
-                .scan_index_forward(wanted != KeyQuery::Last)
+                .scan_index_forward(wanted != KeyProbeQuery::Last)
                 .limit(limit)
                 .send()
         };
@@ -186,7 +186,7 @@ impl TableReader {
             .filter_map(path)
             .filter(|path| path.as_str() < to)
             .collect();
-        if wanted == KeyQuery::Last {
+        if wanted == KeyProbeQuery::Last {
             paths.truncate(1);
         }
         Ok(paths)
@@ -398,7 +398,7 @@ impl TableReader {
 
     /// Divides all of Teleport's items into parts. Returns the sort keys at the boundaries, see [`range_split::cuts`].
     pub(crate) async fn cuts(&self, parts: usize) -> Result<Vec<String>> {
-        let ask = |from: String, to: String, wanted: KeyQuery| async move {
+        let ask = |from: String, to: String, wanted: KeyProbeQuery| async move {
             self.paths(&from, &to, wanted).await
         };
         range_split::cuts(TELEPORT, PATH_END, parts, ask).await

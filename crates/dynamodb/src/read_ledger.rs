@@ -6,12 +6,12 @@
 
 use aws_sdk_dynamodb::Client;
 use aws_sdk_dynamodb::types::{Get, TransactGetItem};
-use driftless_core::conditional_sink::{CONFLICTS, NeighbourPipelines, StoredPipeline};
+use driftless_core::conditional_sink::{CONFLICTS, NeighbourPipelines, StoredPipelineRecords};
 use driftless_core::error::{Error, Result};
 use driftless_core::model::PipelineId;
 
 use crate::body::ItemAttributes;
-use crate::connect::TableClient;
+use crate::connect::DynamoTableClient;
 use crate::create_tables;
 use crate::errors::{DynamoErrorCause, cause};
 use crate::ledger::{
@@ -24,10 +24,10 @@ use crate::transaction::incomplete;
 /// # Errors
 /// Refused, if the table is missing although this process `has_claimed` there. The service may only say so for a while.
 pub(crate) async fn read(
-    access: &TableClient,
+    access: &DynamoTableClient,
     pipeline: &PipelineId,
     has_claimed: bool,
-) -> Result<Option<StoredPipeline<DynamoLedgerFields>>> {
+) -> Result<Option<StoredPipelineRecords<DynamoLedgerFields>>> {
     let attempt = format!("read the record of pipeline {pipeline}");
     let mut items = Vec::new();
     let mut start = None::<ItemAttributes>;
@@ -65,7 +65,7 @@ pub(crate) async fn read(
 
 /// Reads the records of the lane `number` in one transaction. Returns the lane, or `None` if it has no record.
 pub(crate) async fn lane(
-    access: &TableClient,
+    access: &DynamoTableClient,
     pipeline: &PipelineId,
     division: &str,
     number: u16,
@@ -127,7 +127,7 @@ pub(crate) async fn lane(
 /// Finds the other pipelines that write to the same table as `pipeline`. [`NeighbourPipelines::proof`] names the pipeline that
 /// has reserved the table, if any. That pipeline may have no record, if an operator has deleted the record by hand.
 pub(crate) async fn neighbours(
-    access: &TableClient,
+    access: &DynamoTableClient,
     pipeline: &PipelineId,
 ) -> Result<NeighbourPipelines<Option<String>>> {
     let mut found = NeighbourPipelines {

@@ -13,9 +13,9 @@ use parking_lot::Mutex;
 
 /// The address of a client's last request, without its path.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct LastAddress(Arc<Mutex<Option<String>>>);
+pub(crate) struct LastRequestAddress(Arc<Mutex<Option<String>>>);
 
-impl LastAddress {
+impl LastRequestAddress {
     /// Returns the address, and the proxy if there is one; `None` before the first request.
     pub(crate) fn name(&self) -> Option<String> {
         let url = self.0.lock().clone()?;
@@ -53,7 +53,7 @@ fn proxy(url: &str, rules: &Matcher) -> Option<String> {
     Some(format!("{}{port}", found.uri().host()?))
 }
 
-impl Intercept for LastAddress {
+impl Intercept for LastRequestAddress {
     fn name(&self) -> &'static str {
         "driftless-way"
     }

@@ -6,16 +6,16 @@ use std::time::Duration;
 use aws_sdk_dynamodb::Client;
 use aws_sdk_dynamodb::types::AttributeValue;
 use driftless_core::backoff::RetryBackoff;
-use driftless_core::endpoint::{SCRATCH_PREFIX, ScratchSpace, ScratchStore};
+use driftless_core::endpoint::{SCRATCH_PREFIX, ScratchStore, ScratchStoreFactory};
 use driftless_core::error::Result;
 use driftless_core::source::BoxedFuture;
 use serde_json::Value;
 
 use crate::connect::account;
 use crate::errors::{DynamoErrorCause, cause};
-use crate::options::BillingSetting;
-use crate::table_shape::DynamoTableShape;
-use crate::{DynamoOptions, TableClient, create_tables, ledger};
+use crate::options::DynamoBillingSetting;
+use crate::table_shape::DynamoTableDefinition;
+use crate::{DynamoOptions, DynamoTableClient, create_tables, ledger};
 
 const CHECKPOINTS: &str = ".checkpoints";
 /// The partition key of the mark. Its sort key is the store's name.
@@ -25,7 +25,7 @@ const WHILE_IN_USE: RetryBackoff =
     RetryBackoff::new(Duration::from_millis(100), Duration::from_secs(2))
         .within(Duration::from_secs(120));
 
-impl ScratchSpace for TableClient {
+impl ScratchStoreFactory for DynamoTableClient {
     /// Takes nothing from the standby: its auto scaling and its continuous backups would outlive the table.
     fn create<'a>(
         &'a self,
@@ -37,13 +37,13 @@ impl ScratchSpace for TableClient {
             let options = DynamoOptions {
                 table: name.to_owned(),
                 checkpoints: format!("{name}{CHECKPOINTS}"),
-                capacity: BillingSetting::default(),
+                capacity: DynamoBillingSetting::default(),
                 is_auto_scaled: false,
                 recoverable: false,
                 source: None,
                 ..self.options().clone()
             };
-            let scratch = TableClient::new(&options);
+            let scratch = DynamoTableClient::new(&options);
             Box::pin(create_tables::checkpoint_table(&scratch)).await?;
 
             let mut item = ledger::key(MARK, name);
@@ -59,7 +59,7 @@ impl ScratchSpace for TableClient {
             // A copy would give it the replica's protection against deletion.
             Box::pin(create_tables::data_table(
                 &scratch,
-                &DynamoTableShape::teleport(None),
+                &DynamoTableDefinition::teleport(None),
             ))
             .await?;
 
@@ -134,7 +134,7 @@ impl ScratchSpace for TableClient {
     }
 }
 
-async fn mark_of(access: &TableClient, name: &str) -> Result<Option<String>> {
+async fn mark_of(access: &DynamoTableClient, name: &str) -> Result<Option<String>> {
     let table = format!("{name}{CHECKPOINTS}");
     if !create_tables::is_checkpoint_table(access, &table).await? {
         return Ok(None);

@@ -8,10 +8,10 @@ use aws_sdk_dynamodb::primitives::{DateTime, DateTimeFormat};
 use driftless_core::error::Result;
 use parking_lot::Mutex;
 
-use crate::connect::TableClient;
+use crate::connect::DynamoTableClient;
 
 /// Returns how many seconds the service's clock is ahead of this machine's; `None` if the answer has no time.
-pub(crate) async fn ahead(access: &TableClient) -> Result<Option<i64>> {
+pub(crate) async fn ahead(access: &DynamoTableClient) -> Result<Option<i64>> {
     let clock = ServerClockInterceptor::default();
     // Every response has a `Date` header, even the error for a missing table.
     let answer = access.try_send(|client| {

@@ -8,15 +8,15 @@ use std::sync::Arc;
 use driftless_core::convert::columns::ColumnReader;
 use driftless_core::endpoint::{
     BackendRegistration, EndpointSettings, PipelineOptions, PipelineSide, SinkEndpoint,
-    SourceEndpoint, SourceTraits, settings_of,
+    SourceCharacteristics, SourceEndpoint, settings_of,
 };
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{DataLayout, DatasetKind, EventRetention, is_loopback};
 use driftless_core::yaml::ConfigSection;
 use serde_json::Value;
 
-use crate::options::{BillingSetting, CaptureSetting};
-use crate::{BACKEND, DynamoOptions, DynamoRole, endpoint};
+use crate::options::{DynamoBillingSetting, DynamoCaptureSetting};
+use crate::{BACKEND, DynamoOptions, DynamoPipelineSide, endpoint};
 
 pub(crate) fn read(
     keys: ConfigSection<'_>,
@@ -25,7 +25,7 @@ pub(crate) fn read(
 ) -> Result<Arc<dyn EndpointSettings>> {
     // driftless ignores these keys: they control Teleport's own poller and cache.
     keys.accept(&["buffer_size", "poll_stream_period", "retry_period"]);
-    let mut options = DynamoOptions::new("", DynamoRole::Source, &table_name(&keys)?);
+    let mut options = DynamoOptions::new("", DynamoPipelineSide::Source, &table_name(&keys)?);
     options.timing = keys.context.timing;
     options.layout = dataset.layout();
     options.is_audit = dataset == DatasetKind::Audit;
@@ -58,12 +58,12 @@ pub(crate) fn read(
         .number("read_limit", 1, 1_000_000)?
         .and_then(|units| u32::try_from(units).ok());
     let ways = [
-        ("auto", CaptureSetting::Auto),
-        ("stream", CaptureSetting::Stream),
-        ("compare", CaptureSetting::Compare),
+        ("auto", DynamoCaptureSetting::Auto),
+        ("stream", DynamoCaptureSetting::Stream),
+        ("compare", DynamoCaptureSetting::Compare),
     ];
     options.changes = keys.choice("changes", &ways)?.unwrap_or(options.changes);
-    if options.changes == CaptureSetting::Compare && options.layout == DataLayout::Raw {
+    if options.changes == DynamoCaptureSetting::Compare && options.layout == DataLayout::Raw {
         return Err(keys.wrong(
             "changes",
             "can be `compare` only for the state of a Teleport cluster; remove it",
@@ -80,7 +80,7 @@ pub(crate) fn read(
         ("pay_per_request", Some(false)),
         ("provisioned", Some(true)),
     ];
-    options.capacity = BillingSetting {
+    options.capacity = DynamoBillingSetting {
         provisioned: keys.choice("billing_mode", &modes)?.flatten(),
         read: keys
             .number("read_capacity_units", 0, 1_000_000)?
@@ -155,7 +155,7 @@ impl EndpointSettings for DynamoOptions {
     }
 
     fn columns(&self) -> Option<Arc<dyn ColumnReader>> {
-        Some(Arc::new(super::columns::DynamoColumns::default()))
+        Some(Arc::new(super::columns::DynamoColumnReader::default()))
     }
 
     fn equals(&self, other: &dyn EndpointSettings) -> bool {
@@ -181,13 +181,13 @@ impl EndpointSettings for DynamoOptions {
         (place(self) == place(other) && who(self) == who(other)).then_some("table")
     }
 
-    fn traits(&self) -> SourceTraits {
-        SourceTraits {
+    fn traits(&self) -> SourceCharacteristics {
+        SourceCharacteristics {
             hides_deletes: false,
             forgets: true,
             is_billed: true,
             has_fixed_address: true,
-            lacks_commit_times: self.changes == CaptureSetting::Compare,
+            lacks_commit_times: self.changes == DynamoCaptureSetting::Compare,
             merges_backlog: false,
             one_lane: None,
             extent: vec![format!("table {:?}", self.table)],

@@ -11,7 +11,8 @@
 use std::sync::{Arc, OnceLock};
 
 use driftless_core::conditional_sink::{
-    CheckpointStore, ClaimedLane, ConditionalSink, NeighbourPipelines, StoredPipeline, WriteTarget,
+    CheckpointStore, ClaimedLane, ConditionalSink, DestinationKeyspace, NeighbourPipelines,
+    StoredPipelineRecords,
 };
 use driftless_core::error::{Error, Result};
 use driftless_core::ledger::LaneTakeover;
@@ -19,12 +20,12 @@ use driftless_core::model::{DataLayout, LaneClaim, PipelineId, SourceTable};
 use driftless_core::sink::CommitLimits;
 use parking_lot::Mutex;
 
-use crate::connect::TableClient;
+use crate::connect::DynamoTableClient;
 use crate::describe_table::describe;
 use crate::ledger::DynamoLedgerFields;
-use crate::table_shape::DynamoTableShape;
+use crate::table_shape::DynamoTableDefinition;
 use crate::transaction::ACTIONS;
-use crate::writer::DynamoLane;
+use crate::writer::DynamoLaneWriter;
 use crate::{claim, create_tables, read_ledger};
 /// How many actions of each transaction are reserved for writing position slots, see [`super::ledger`]. One is enough,
 /// because the lane's own item holds the positions that are not in a slot yet.
@@ -53,19 +54,19 @@ fn commit_limits(units: Option<i64>) -> (usize, usize) {
 }
 
 /// A sink that is one DynamoDB table.
-pub type DynamoSink = ConditionalSink<DestinationTables>;
+pub type DynamoSink = ConditionalSink<DynamoDestinationTables>;
 
 /// The two tables of a destination: one for the data, and one for checkpoints.
-pub struct DestinationTables {
-    access: TableClient,
+pub struct DynamoDestinationTables {
+    access: DynamoTableClient,
     /// The service's id of the data table. Empty if the table does not exist yet.
     id: Mutex<String>,
     /// The pipeline that was claimed through this sink.
     pipeline: OnceLock<PipelineId>,
 }
 
-impl From<&TableClient> for DestinationTables {
-    fn from(access: &TableClient) -> Self {
+impl From<&DynamoTableClient> for DynamoDestinationTables {
+    fn from(access: &DynamoTableClient) -> Self {
         Self {
             access: access.clone(),
             id: Mutex::default(),
@@ -74,7 +75,7 @@ impl From<&TableClient> for DestinationTables {
     }
 }
 
-impl DestinationTables {
+impl DynamoDestinationTables {
     fn is_raw(&self) -> bool {
         self.access.options().layout == DataLayout::Raw
     }
@@ -113,17 +114,17 @@ impl DestinationTables {
     }
 }
 
-impl CheckpointStore for DestinationTables {
+impl CheckpointStore for DynamoDestinationTables {
     type Own = DynamoLedgerFields;
     type Proof = Option<String>;
-    type Lane = DynamoLane;
+    type Lane = DynamoLaneWriter;
 
-    fn target(&self) -> WriteTarget<'_> {
+    fn target(&self) -> DestinationKeyspace<'_> {
         let options = self.access.options();
         let name = &options.table;
         let layout = options.layout;
         let pipeline = &options.pipeline;
-        WriteTarget {
+        DestinationKeyspace {
             name,
             noun: "table",
             key: "table_name",
@@ -179,7 +180,8 @@ impl CheckpointStore for DestinationTables {
         let (checkpoints, id) = tokio::join!(Box::pin(checkpoints), Box::pin(self.find()));
         let mut id = checkpoints.and(id)?;
         if create && !self.is_raw() {
-            id = create_tables::data_table(&self.access, &DynamoTableShape::teleport(None)).await?;
+            id = create_tables::data_table(&self.access, &DynamoTableDefinition::teleport(None))
+                .await?;
         }
         *self.id() = id;
         Ok(())
@@ -188,7 +190,7 @@ impl CheckpointStore for DestinationTables {
     async fn read(
         &self,
         pipeline: &PipelineId,
-    ) -> Result<Option<StoredPipeline<DynamoLedgerFields>>> {
+    ) -> Result<Option<StoredPipelineRecords<DynamoLedgerFields>>> {
         read_ledger::read(&self.access, pipeline, self.pipeline.get().is_some()).await
     }
 
@@ -207,9 +209,9 @@ impl CheckpointStore for DestinationTables {
         self: &Arc<Self>,
         claim: &LaneClaim,
         takeover: LaneTakeover,
-        stored: Option<StoredPipeline<DynamoLedgerFields>>,
+        stored: Option<StoredPipelineRecords<DynamoLedgerFields>>,
         holder: Option<Option<String>>,
-    ) -> Result<Option<ClaimedLane<DynamoLane>>> {
+    ) -> Result<Option<ClaimedLane<DynamoLaneWriter>>> {
         self.pipeline.get_or_init(|| claim.pipeline.clone());
         let id = self.id().clone();
         claim::claim(&self.access, claim, &takeover, stored, id, holder.flatten()).await
@@ -219,7 +221,7 @@ impl CheckpointStore for DestinationTables {
         &self,
         pipeline: &PipelineId,
         lane: u16,
-        stored: &StoredPipeline<DynamoLedgerFields>,
+        stored: &StoredPipelineRecords<DynamoLedgerFields>,
     ) -> Result<()> {
         claim::keepalive(&self.access, pipeline, lane, stored).await
     }
@@ -227,7 +229,7 @@ impl CheckpointStore for DestinationTables {
     async fn forget(
         &self,
         pipeline: &PipelineId,
-        stored: &StoredPipeline<DynamoLedgerFields>,
+        stored: &StoredPipelineRecords<DynamoLedgerFields>,
     ) -> Result<bool> {
         claim::forget(&self.access, pipeline, stored).await
     }
@@ -238,9 +240,11 @@ impl CheckpointStore for DestinationTables {
         }
         let known = self.access.write_units();
         for table in tables {
-            let id =
-                create_tables::data_table(&self.access, &DynamoTableShape::decode(&table.shape)?)
-                    .await?;
+            let id = create_tables::data_table(
+                &self.access,
+                &DynamoTableDefinition::decode(&table.shape)?,
+            )
+            .await?;
             if let Some(pipeline) = self.pipeline.get() {
                 claim::note_table(&self.access, pipeline, &id).await?;
             }
@@ -250,8 +254,11 @@ impl CheckpointStore for DestinationTables {
 
     async fn check_tables(&self, tables: &[Arc<SourceTable>]) -> Result<()> {
         for table in tables.iter().filter(|_| self.is_raw()) {
-            create_tables::find_data_table(&self.access, &DynamoTableShape::decode(&table.shape)?)
-                .await?;
+            create_tables::find_data_table(
+                &self.access,
+                &DynamoTableDefinition::decode(&table.shape)?,
+            )
+            .await?;
         }
         Ok(())
     }

@@ -10,37 +10,37 @@ use driftless_core::batch_pool::BatchPool;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{Checkpoint, DataLayout, UnixMicros};
 use driftless_core::polling_source::{
-    self, PolledStore, PollingInterval, PollingSource, StoreProbe,
+    self, PolledStore, PollingInterval, PollingSource, StoreChangeProbe,
 };
 use driftless_core::source::{
-    BoxedFuture, CaptureProfile, ChangeObserver, ChangeStream, Source, TailSpectator,
+    BoxedFuture, ChangeObserver, ChangeStream, ChangeStreamObserver, PollingCaptureProfile, Source,
 };
 use tokio::time::Instant;
 
-use crate::connect::TableClient;
-use crate::options::CaptureSetting;
-use crate::stream::{self, StreamState, StreamsClient};
+use crate::connect::DynamoTableClient;
+use crate::options::DynamoCaptureSetting;
+use crate::stream::{self, DynamoStreamsClient, SharedStreamState};
 use crate::{DynamoStore, cost, describe_table};
 
 /// A source that is one DynamoDB table.
 pub struct DynamoSource {
-    streams: StreamsClient,
-    shared: Arc<StreamState>,
+    streams: DynamoStreamsClient,
+    shared: Arc<SharedStreamState>,
     passes: PollingSource,
-    changes: CaptureSetting,
+    changes: DynamoCaptureSetting,
     /// The source that a spectator of a cluster follows.
     spectated: OnceLock<Box<Self>>,
 }
 
 impl DynamoSource {
     /// Creates the source. Connects to nothing yet.
-    pub fn new(access: &TableClient) -> Self {
+    pub fn new(access: &DynamoTableClient) -> Self {
         Self::with_changes(access, access.options().changes)
     }
 
-    fn with_changes(access: &TableClient, changes: CaptureSetting) -> Self {
-        let shared = Arc::new(StreamState::new(access));
-        let table = Arc::new(PolledTable {
+    fn with_changes(access: &DynamoTableClient, changes: DynamoCaptureSetting) -> Self {
+        let shared = Arc::new(SharedStreamState::new(access));
+        let table = Arc::new(PolledDynamoTable {
             access: access.clone(),
             shared: Arc::clone(&shared),
             changes,
@@ -51,7 +51,7 @@ impl DynamoSource {
             table,
         );
         Self {
-            streams: StreamsClient::new(access),
+            streams: DynamoStreamsClient::new(access),
             shared,
             passes,
             changes,
@@ -60,7 +60,7 @@ impl DynamoSource {
     }
 
     fn compares(&self) -> bool {
-        self.changes == CaptureSetting::Compare || self.passes.feed().is_some()
+        self.changes == DynamoCaptureSetting::Compare || self.passes.feed().is_some()
     }
 
     async fn begin(&self, again: bool) -> Result<Checkpoint> {
@@ -122,11 +122,11 @@ impl Source for DynamoSource {
         let access = self.streams.access();
         let source: &Self = match access.options().layout {
             DataLayout::Raw => self,
-            DataLayout::Cluster => self
-                .spectated
-                .get_or_init(|| Box::new(Self::with_changes(access, CaptureSetting::Compare))),
+            DataLayout::Cluster => self.spectated.get_or_init(|| {
+                Box::new(Self::with_changes(access, DynamoCaptureSetting::Compare))
+            }),
         };
-        Box::pin(TailSpectator::open(source))
+        Box::pin(ChangeStreamObserver::open(source))
     }
 
     fn problem(&self) -> Option<String> {
@@ -137,7 +137,7 @@ impl Source for DynamoSource {
         stream::shard_offset::snapshot_time(from)
     }
 
-    fn feed(&self) -> Option<CaptureProfile> {
+    fn feed(&self) -> Option<PollingCaptureProfile> {
         if let Some(spectated) = self.spectated.get() {
             return spectated.feed();
         }
@@ -151,28 +151,28 @@ impl Source for DynamoSource {
         self.passes
             .feed()
             .or(*self.shared.feed.lock())
-            .map(|feed| CaptureProfile {
+            .map(|feed| PollingCaptureProfile {
                 is_answering,
                 ..feed
             })
     }
 }
 
-struct PolledTable {
-    access: TableClient,
-    shared: Arc<StreamState>,
-    changes: CaptureSetting,
+struct PolledDynamoTable {
+    access: DynamoTableClient,
+    shared: Arc<SharedStreamState>,
+    changes: DynamoCaptureSetting,
 }
 
-impl PolledStore for PolledTable {
-    fn look(&self) -> BoxedFuture<'_, StoreProbe> {
+impl PolledStore for PolledDynamoTable {
+    fn look(&self) -> BoxedFuture<'_, StoreChangeProbe> {
         Box::pin(async {
-            Ok(StoreProbe {
+            Ok(StoreChangeProbe {
                 lineage: format!(
                     "dynamodb {}",
                     describe_table::present(&self.access).await?.id
                 ),
-                ..StoreProbe::default()
+                ..StoreChangeProbe::default()
             })
         })
     }
@@ -193,7 +193,7 @@ impl PolledStore for PolledTable {
     fn before_pass(&self) -> BoxedFuture<'_, ()> {
         Box::pin(async {
             let options = self.access.options();
-            if self.changes == CaptureSetting::Compare {
+            if self.changes == DynamoCaptureSetting::Compare {
                 return Ok(());
             }
             self.shared.find_servers().await?;

@@ -13,20 +13,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{ChangeBatch, DataLayout, Position, PositionStepping, SourceTable};
+use driftless_core::model::{ChangeBatch, DataLayout, Position, PositionDerivation, SourceTable};
 use driftless_core::source::BoxedFuture;
 use driftless_core::store::{RowStore, ScanRange, between, bounds};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::body::ItemAttributes;
-use crate::connect::TableClient;
+use crate::connect::DynamoTableClient;
 use crate::key_codec::{
     DynamoKeyCodec, {self},
 };
-use crate::options::DynamoRole;
-use crate::read_items::TableReader;
-use crate::table_shape::{DynamoTableShape, PATH};
+use crate::options::DynamoPipelineSide;
+use crate::read_items::DynamoItemReader;
+use crate::table_shape::{DynamoTableDefinition, PATH};
 use crate::{create_tables, describe_table};
 
 /// LIMIT: the most ranges into which a table is divided, even if the caller wants more.
@@ -38,13 +38,13 @@ const DIGITS: usize = 16;
 
 /// Reads the items of one table.
 pub struct DynamoStore {
-    reader: TableReader,
-    described: Mutex<LastDescription>,
+    reader: DynamoItemReader,
+    described: Mutex<CachedTableDescription>,
 }
 
 /// What a store remembers of its table.
 #[derive(Default)]
-struct LastDescription {
+struct CachedTableDescription {
     /// The table as it was last described. A change of capacity alone does not replace the description, because auto
     /// scaling changes the capacity all the time.
     table: Option<Arc<SourceTable>>,
@@ -52,7 +52,7 @@ struct LastDescription {
     seen: Option<Instant>,
 }
 
-impl LastDescription {
+impl CachedTableDescription {
     /// Returns the table, if it was seen within [`JUST_SEEN`].
     fn just_seen(&self) -> Option<Arc<SourceTable>> {
         self.seen.filter(|at| at.elapsed() < JUST_SEEN)?;
@@ -62,9 +62,9 @@ impl LastDescription {
 
 impl DynamoStore {
     /// Creates the store. Connects to nothing yet.
-    pub fn new(access: &TableClient) -> Self {
+    pub fn new(access: &DynamoTableClient) -> Self {
         Self {
-            reader: TableReader::new(access),
+            reader: DynamoItemReader::new(access),
             described: Mutex::default(),
         }
     }
@@ -84,13 +84,14 @@ impl DynamoStore {
             DataLayout::Cluster => {
                 refuse_unless_teleport(access.table(), &found)?;
                 let mut described = self.described.lock();
-                described.seen = (access.options().role == DynamoRole::Sink).then(Instant::now);
+                described.seen =
+                    (access.options().role == DynamoPipelineSide::Sink).then(Instant::now);
                 // The description of a table in Teleport's layout is always the same.
                 Ok(Some(Arc::clone(described.table.get_or_insert_default())))
             }
             DataLayout::Raw => {
                 let expiry = describe_table::expiry(access).await?;
-                self.described(&DynamoTableShape {
+                self.described(&DynamoTableDefinition {
                     expiry,
                     ..found.shape
                 })
@@ -99,10 +100,10 @@ impl DynamoStore {
         }
     }
 
-    fn described(&self, shape: &DynamoTableShape) -> Result<Arc<SourceTable>> {
+    fn described(&self, shape: &DynamoTableDefinition) -> Result<Arc<SourceTable>> {
         let mut described = self.described.lock();
         if let Some(table) = &described.table
-            && DynamoTableShape::decode(&table.shape)?.equals_ignoring_capacity(shape)
+            && DynamoTableDefinition::decode(&table.shape)?.equals_ignoring_capacity(shape)
         {
             return Ok(Arc::clone(table));
         }
@@ -231,7 +232,7 @@ impl DynamoStore {
         fill_bytes: usize,
     ) -> Result<Position> {
         let index = batch.table(&range.table);
-        batch.steps = PositionStepping::Cursor;
+        batch.steps = PositionDerivation::Cursor;
         let (segment, of) = segment_of(&range.name).ok_or_else(mismatch)?;
         let keys = DynamoKeyCodec::of(DataLayout::Raw, &range.table)?;
         let (mut number, mut start_after) = match parse_cursor(after)? {
@@ -282,7 +283,7 @@ impl DynamoStore {
         let items = match self.items(&keys, wanted).await {
             // A table that was not created yet holds nothing.
             Err(_)
-                if self.reader.access.options().role == DynamoRole::Sink
+                if self.reader.access.options().role == DynamoPipelineSide::Sink
                     && self.table().await?.is_none() =>
             {
                 Vec::new()
@@ -291,7 +292,7 @@ impl DynamoStore {
             Err(error) if self.layout() == DataLayout::Raw => {
                 create_tables::find_data_table(
                     &self.reader.access,
-                    &DynamoTableShape::decode(&table.shape)?,
+                    &DynamoTableDefinition::decode(&table.shape)?,
                 )
                 .await?;
                 return Err(error);
@@ -315,7 +316,7 @@ impl RowStore for DynamoStore {
     fn begin(&self) -> BoxedFuture<'_, ()> {
         Box::pin(async {
             let options = self.reader.access.options();
-            if options.role == DynamoRole::Sink || options.layout == DataLayout::Raw {
+            if options.role == DynamoPipelineSide::Sink || options.layout == DataLayout::Raw {
                 return Ok(());
             }
             self.table().await?;
@@ -385,7 +386,7 @@ impl RowStore for DynamoStore {
 /// Fails unless the table `name` has Teleport's layout. `found` is its description.
 pub(crate) fn refuse_unless_teleport(
     name: &str,
-    found: &describe_table::DescribedTable,
+    found: &describe_table::DynamoTableDescription,
 ) -> Result<()> {
     if found.has_legacy_layout {
         return Err(Error::config(format!(
@@ -393,12 +394,15 @@ pub(crate) fn refuse_unless_teleport(
              convert the table by starting the newest Teleport version that can still migrate it"
         )));
     }
-    if !found.shape.has_key_of(&DynamoTableShape::teleport(None)) {
+    if !found
+        .shape
+        .has_key_of(&DynamoTableDefinition::teleport(None))
+    {
         return Err(Error::config(format!(
             "cannot open table {name}: its key is {}, but a Teleport table's key is {}; to copy any other table, set \
              `layout: raw`",
             found.shape.key(),
-            DynamoTableShape::teleport(None).key()
+            DynamoTableDefinition::teleport(None).key()
         )));
     }
     Ok(())

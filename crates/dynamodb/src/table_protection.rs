@@ -6,8 +6,8 @@ use aws_sdk_dynamodb::types::PointInTimeRecoveryStatus;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::CheckFinding;
 
-use crate::connect::TableClient;
-use crate::describe_table::{DescribedTable, describe};
+use crate::connect::DynamoTableClient;
+use crate::describe_table::{DynamoTableDescription, describe};
 use crate::errors::{DynamoErrorCause, cause};
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -19,14 +19,14 @@ pub(crate) struct TableProtection {
 
 impl TableProtection {
     /// Reads that of a table; `None` if it does not exist.
-    async fn read(access: &TableClient) -> Result<Option<Self>> {
+    async fn read(access: &DynamoTableClient) -> Result<Option<Self>> {
         match describe(access, access.table()).await? {
             Some(table) => Self::of(access, &table).await.map(Some),
             None => Ok(None),
         }
     }
 
-    async fn of(access: &TableClient, table: &DescribedTable) -> Result<Self> {
+    async fn of(access: &DynamoTableClient, table: &DynamoTableDescription) -> Result<Self> {
         let ask = |client: Client| {
             client
                 .describe_continuous_backups()
@@ -61,10 +61,10 @@ impl TableProtection {
 
     /// Returns what the destination `access` must have: what its source has, and what is configured. A restore must not
     /// wait for a lost source, so a silent one counts as unprotected until `check` can compare the two.
-    pub(crate) async fn wanted(access: &TableClient) -> Self {
+    pub(crate) async fn wanted(access: &DynamoTableClient) -> Self {
         let options = access.options();
         let mut wanted = Self::default();
-        if let Some(source) = options.source.as_deref().map(TableClient::new) {
+        if let Some(source) = options.source.as_deref().map(DynamoTableClient::new) {
             let read =
                 tokio::time::timeout(options.timing.limits.answer, Box::pin(Self::read(&source)))
                     .await;
@@ -84,8 +84,8 @@ impl TableProtection {
 
 /// Returns a warning for each protection that an existing destination lacks.
 pub(crate) async fn findings(
-    access: &TableClient,
-    table: &DescribedTable,
+    access: &DynamoTableClient,
+    table: &DynamoTableDescription,
 ) -> Result<Vec<CheckFinding>> {
     let (wanted, found) = tokio::join!(
         TableProtection::wanted(access),

@@ -10,7 +10,7 @@ use driftless_core::model::SourceTable;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use crate::options::BillingSetting;
+use crate::options::DynamoBillingSetting;
 use crate::teleport_item::EXPIRES;
 
 /// The name of the partition key in Teleport's tables.
@@ -20,7 +20,7 @@ pub(crate) const PATH: &str = "FullPath";
 
 /// An attribute of a key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct KeyAttributeShape {
+pub(crate) struct KeyAttributeDefinition {
     /// The attribute's name.
     pub name: String,
     /// The attribute's type: `S`, `N` or `B`.
@@ -29,7 +29,7 @@ pub(crate) struct KeyAttributeShape {
 
 /// An index of a table.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct SecondaryIndexShape {
+pub(crate) struct SecondaryIndexDefinition {
     /// The index's name.
     pub name: String,
     /// The attributes of the index's key, as (name, whether it is the partition key).
@@ -57,17 +57,17 @@ fn is_unset<T: Default + PartialEq>(value: &T) -> bool {
 
 /// The description of a table.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct DynamoTableShape {
+pub(crate) struct DynamoTableDefinition {
     /// The partition key.
-    pub hash: KeyAttributeShape,
+    pub hash: KeyAttributeDefinition,
     /// The sort key, if the table has one.
-    pub range: Option<KeyAttributeShape>,
+    pub range: Option<KeyAttributeDefinition>,
     /// The attributes that are part of an index's key, but not of the table's key.
-    pub others: Vec<KeyAttributeShape>,
+    pub others: Vec<KeyAttributeDefinition>,
     /// The global indexes.
-    pub global: Vec<SecondaryIndexShape>,
+    pub global: Vec<SecondaryIndexDefinition>,
     /// The local indexes.
-    pub local: Vec<SecondaryIndexShape>,
+    pub local: Vec<SecondaryIndexDefinition>,
     /// Provisioned read and write units; `None` for on-demand billing.
     pub units: Option<(i64, i64)>,
     /// The attribute that holds the expiry time of items; `None` if they do not expire.
@@ -87,10 +87,10 @@ pub(crate) struct DynamoTableShape {
     pub kms: bool,
 }
 
-impl DynamoTableShape {
+impl DynamoTableDefinition {
     /// Returns the shape of Teleport's own table, with these provisioned `units`.
     pub(crate) fn teleport(units: Option<(i64, i64)>) -> Self {
-        let text = |name: &str| KeyAttributeShape {
+        let text = |name: &str| KeyAttributeDefinition {
             name: name.to_owned(),
             kind: 'S',
         };
@@ -133,10 +133,10 @@ impl DynamoTableShape {
             .map_err(|_| Error::bug("cannot encode the description of a table as JSON"))
     }
 
-    /// Decodes what [`DynamoTableShape::encode`] wrote.
+    /// Decodes what [`DynamoTableDefinition::encode`] wrote.
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self> {
         let read: Option<Self> = serde_json::from_slice(bytes).ok();
-        let known = |part: &KeyAttributeShape| matches!(part.kind, 'S' | 'N' | 'B');
+        let known = |part: &KeyAttributeDefinition| matches!(part.kind, 'S' | 'N' | 'B');
         read.filter(|shape| known(&shape.hash) && shape.range.as_ref().is_none_or(known))
             .ok_or_else(|| {
                 Error::corrupt("cannot read the description of a table: it is not a DynamoDB table")
@@ -146,7 +146,7 @@ impl DynamoTableShape {
     /// Returns this shape with the billing in `capacity`. By default, the table gets twice the source's write units,
     /// because driftless writes in transactions, which cost twice as much as plain writes. The units of indexes are not
     /// doubled, because a transaction costs nothing extra in an index.
-    pub(crate) fn with_billing(mut self, capacity: &BillingSetting) -> Self {
+    pub(crate) fn with_billing(mut self, capacity: &DynamoBillingSetting) -> Self {
         let ours = |write: i64| write.saturating_mul(2).min(MOST_UNITS.max(write));
         self.units = capacity.units(self.units.map(|(read, write)| (read, ours(write))));
         for index in &mut self.global {
@@ -169,7 +169,7 @@ impl DynamoTableShape {
     /// Whether the shapes are equal, ignoring the amount of capacity, deletion protection and encryption.
     pub(crate) fn equals_ignoring_capacity(&self, other: &Self) -> bool {
         let lasting = |shape: &Self| {
-            let mut shape = shape.clone().with_billing(&BillingSetting {
+            let mut shape = shape.clone().with_billing(&DynamoBillingSetting {
                 provisioned: Some(false),
                 read: None,
                 write: None,
@@ -191,7 +191,7 @@ impl DynamoTableShape {
 
     /// Returns the table's key as text for messages.
     pub(crate) fn key(&self) -> String {
-        let part = |part: &KeyAttributeShape| format!("{} ({})", part.name, part.kind);
+        let part = |part: &KeyAttributeDefinition| format!("{} ({})", part.name, part.kind);
         let range = self
             .range
             .as_ref()
@@ -215,7 +215,7 @@ impl TtlAttributeCache {
     /// Returns the expiry attribute of `table`; `None` if its items do not expire.
     ///
     /// # Errors
-    /// As [`DynamoTableShape::decode`].
+    /// As [`DynamoTableDefinition::decode`].
     pub(crate) fn get(&self, table: &Arc<SourceTable>) -> Result<TtlAttribute> {
         let mut known = self.0.lock();
         if let Some((_, found)) = known
@@ -225,7 +225,7 @@ impl TtlAttributeCache {
         {
             return Ok(found.clone());
         }
-        let expiry = DynamoTableShape::decode(&table.shape)?
+        let expiry = DynamoTableDefinition::decode(&table.shape)?
             .expiry
             .map(Arc::from);
         if known.len() == Self::KEPT {
@@ -240,10 +240,10 @@ impl TtlAttributeCache {
 mod tests {
     use super::*;
 
-    fn index(units: Option<(i64, i64)>) -> SecondaryIndexShape {
+    fn index(units: Option<(i64, i64)>) -> SecondaryIndexDefinition {
         let key = vec![];
         let include = vec![];
-        SecondaryIndexShape {
+        SecondaryIndexDefinition {
             name: "i".into(),
             key,
             projection: "ALL".into(),
@@ -255,9 +255,9 @@ mod tests {
 
     #[test]
     fn slowest_index_limits_the_write_rate() {
-        let with = |units, all: &[SecondaryIndexShape]| DynamoTableShape {
+        let with = |units, all: &[SecondaryIndexDefinition]| DynamoTableDefinition {
             global: all.to_vec(),
-            ..DynamoTableShape::teleport(units)
+            ..DynamoTableDefinition::teleport(units)
         };
         assert_eq!(
             with(
@@ -274,18 +274,18 @@ mod tests {
             "an on-demand table must have no units"
         );
         let most = |write| (None, Some(write));
-        let limited = DynamoTableShape {
+        let limited = DynamoTableDefinition {
             most: most(80),
             ..with(
                 None,
-                &[SecondaryIndexShape {
+                &[SecondaryIndexDefinition {
                     most: most(1),
                     ..index(None)
                 }],
             )
         };
         assert_eq!(limited.write_capacity(), Some(60));
-        let paid = limited.with_billing(&BillingSetting {
+        let paid = limited.with_billing(&DynamoBillingSetting {
             provisioned: Some(true),
             read: None,
             write: Some(7),
@@ -299,11 +299,11 @@ mod tests {
     #[test]
     fn configured_capacity_overrides_that_of_the_source() {
         let paid = |source: Option<(i64, i64)>, provisioned, read, write| {
-            let shape = DynamoTableShape {
+            let shape = DynamoTableDefinition {
                 global: vec![index(source.map(|_| (7, 8)))],
-                ..DynamoTableShape::teleport(source)
+                ..DynamoTableDefinition::teleport(source)
             };
-            let shape = shape.with_billing(&BillingSetting {
+            let shape = shape.with_billing(&DynamoBillingSetting {
                 provisioned,
                 read,
                 write,
@@ -336,8 +336,8 @@ mod tests {
     #[test]
     fn write_units_are_doubled_up_to_the_table_limit() {
         let paid = |write| {
-            DynamoTableShape::teleport(Some((1, write)))
-                .with_billing(&BillingSetting::default())
+            DynamoTableDefinition::teleport(Some((1, write)))
+                .with_billing(&DynamoBillingSetting::default())
                 .units
         };
         for (write, wanted) in [(1, 2), (20_000, 40_000), (30_000, 40_000), (50_000, 50_000)] {
@@ -347,18 +347,18 @@ mod tests {
 
     #[test]
     fn tables_that_differ_only_in_units_count_as_equal() {
-        let table = DynamoTableShape::teleport(Some((10, 5)));
-        assert!(table.equals_ignoring_capacity(&DynamoTableShape::teleport(Some((700, 5)))));
+        let table = DynamoTableDefinition::teleport(Some((10, 5)));
+        assert!(table.equals_ignoring_capacity(&DynamoTableDefinition::teleport(Some((700, 5)))));
         assert!(
-            !table.equals_ignoring_capacity(&DynamoTableShape::teleport(None)),
+            !table.equals_ignoring_capacity(&DynamoTableDefinition::teleport(None)),
             "a provisioned table must differ from an on-demand one"
         );
-        assert!(table.equals_ignoring_capacity(&DynamoTableShape {
+        assert!(table.equals_ignoring_capacity(&DynamoTableDefinition {
             protected: true,
             kms: true,
             ..table.clone()
         }));
-        assert!(!table.equals_ignoring_capacity(&DynamoTableShape {
+        assert!(!table.equals_ignoring_capacity(&DynamoTableDefinition {
             expiry: None,
             ..table.clone()
         }));
@@ -366,28 +366,34 @@ mod tests {
 
     #[test]
     fn shape_encoding_is_stable() {
-        let shape = DynamoTableShape::teleport(Some((10, 5)));
+        let shape = DynamoTableDefinition::teleport(Some((10, 5)));
         let text = String::from_utf8(shape.encode().unwrap()).unwrap();
         assert_eq!(
             text,
             r#"{"hash":{"name":"HashKey","kind":"S"},"range":{"name":"FullPath","kind":"S"},"others":[],"global":[],"local":[],"units":[10,5],"expiry":"Expires","stream":"NEW_IMAGE","infrequent":false}"#
         );
-        assert_eq!(DynamoTableShape::decode(text.as_bytes()).unwrap(), shape);
+        assert_eq!(
+            DynamoTableDefinition::decode(text.as_bytes()).unwrap(),
+            shape
+        );
         assert_eq!(shape.key(), "HashKey (S), FullPath (S)");
-        let more = DynamoTableShape {
+        let more = DynamoTableDefinition {
             most: (None, Some(40)),
             protected: true,
             kms: true,
-            ..DynamoTableShape::teleport(None)
+            ..DynamoTableDefinition::teleport(None)
         };
         let text = String::from_utf8(more.encode().unwrap()).unwrap();
         assert!(
             text.ends_with(r#""infrequent":false,"most":[null,40],"protected":true,"kms":true}"#),
             "{text}"
         );
-        assert_eq!(DynamoTableShape::decode(text.as_bytes()).unwrap(), more);
+        assert_eq!(
+            DynamoTableDefinition::decode(text.as_bytes()).unwrap(),
+            more
+        );
         for broken in ["", "{}", &text.replace(r#""kind":"S""#, r#""kind":"X""#)] {
-            assert!(DynamoTableShape::decode(broken.as_bytes()).is_err());
+            assert!(DynamoTableDefinition::decode(broken.as_bytes()).is_err());
         }
     }
 }

@@ -10,7 +10,7 @@ use driftless_core::error::{Error, Result};
 use driftless_core::model::{BackendItem, UnixMicros};
 
 use crate::body::{
-    AttributeRef, ItemAttributes, {self},
+    DynamoAttributeRef, ItemAttributes, {self},
 };
 use crate::canonical_number;
 
@@ -41,13 +41,13 @@ impl<'a> TeleportItemRef<'a> {
         let mut view = Self::default();
         let mut readable = true;
         body::each(bytes, |name, value| match (name, value) {
-            (VALUE, AttributeRef::B(value)) => view.value = value,
-            (VALUE, AttributeRef::S(value)) => view.value = value.as_bytes(),
-            (REVISION, AttributeRef::S(revision)) => view.revision = revision,
-            (EXPIRES, AttributeRef::N(text)) => {
+            (VALUE, DynamoAttributeRef::B(value)) => view.value = value,
+            (VALUE, DynamoAttributeRef::S(value)) => view.value = value.as_bytes(),
+            (REVISION, DynamoAttributeRef::S(revision)) => view.revision = revision,
+            (EXPIRES, DynamoAttributeRef::N(text)) => {
                 view.expires = canonical_number::seconds(text).filter(|at| *at != 0)
             }
-            (VALUE, AttributeRef::Null) | (EXPIRES | REVISION, _) => {}
+            (VALUE, DynamoAttributeRef::Null) | (EXPIRES | REVISION, _) => {}
             (VALUE, _) => readable = false,
             _ => {}
         })?;
@@ -79,7 +79,7 @@ pub(crate) fn expired_on(attribute: &str, bytes: &[u8], now: UnixMicros) -> Resu
 pub(crate) fn expiry_on(attribute: &str, bytes: &[u8]) -> Result<Option<i64>> {
     let mut expiry = None;
     body::each(bytes, |name, value| {
-        if let (true, AttributeRef::N(text)) = (name == attribute, value) {
+        if let (true, DynamoAttributeRef::N(text)) = (name == attribute, value) {
             expiry = canonical_number::seconds(text);
         }
     })?;

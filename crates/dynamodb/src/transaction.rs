@@ -25,7 +25,7 @@ pub(crate) const LARGEST: usize = 400 << 10;
 
 /// What a commit does with one item.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) enum ItemAction {
+pub(crate) enum ItemWriteAction {
     /// Deletes the item with this key.
     Delete(ItemAttributes),
     /// Writes this item, and replaces any item with the same key.
@@ -36,7 +36,7 @@ pub(crate) enum ItemAction {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct CoalescedItemChanges {
     /// What happens to each item, together with the item's name in messages.
-    pub items: Vec<(String, ItemAction)>,
+    pub items: Vec<(String, ItemWriteAction)>,
     /// Set if the table must be emptied before these changes. Holds the table's key schema.
     pub clears: Option<DynamoKeyCodec>,
 }
@@ -83,7 +83,7 @@ impl CoalescedItemChanges {
         if coalesced.clears.is_some() {
             coalesced
                 .items
-                .retain(|(_, action)| matches!(action, ItemAction::Put(_)));
+                .retain(|(_, action)| matches!(action, ItemWriteAction::Put(_)));
         }
         Ok(coalesced)
     }
@@ -92,8 +92,8 @@ impl CoalescedItemChanges {
     pub(crate) fn actions(&self, table: &str, out: &mut Vec<TransactWriteItem>) -> Result<()> {
         for (_, action) in &self.items {
             out.push(match action {
-                ItemAction::Put(item) => put(table, item.clone())?,
-                ItemAction::Delete(key) => delete(table, key.clone())?,
+                ItemWriteAction::Put(item) => put(table, item.clone())?,
+                ItemWriteAction::Delete(key) => delete(table, key.clone())?,
             });
         }
         Ok(())
@@ -140,9 +140,9 @@ fn action_of(
     keys: &DynamoKeyCodec,
     layout: DataLayout,
     now: UnixMicros,
-) -> Result<ItemAction> {
+) -> Result<ItemWriteAction> {
     match row.op {
-        ChangeOp::Delete | ChangeOp::Clear => keys.attributes(row.key).map(ItemAction::Delete),
+        ChangeOp::Delete | ChangeOp::Clear => keys.attributes(row.key).map(ItemWriteAction::Delete),
         // A DynamoDB source sends whole items, and driftless completes the rows of other backends before this.
         ChangeOp::Patch => Err(Error::bug(
             "cannot write a partial row: DynamoDB accepts only whole items",
@@ -150,7 +150,7 @@ fn action_of(
         ChangeOp::Put => {
             let mut item = keys.attributes(row.key)?;
             if layout == DataLayout::Cluster && TeleportItemRef::of(row.body)?.expired(now) {
-                return Ok(ItemAction::Delete(item));
+                return Ok(ItemWriteAction::Delete(item));
             }
             item.extend(body::decode(row.body)?);
             let size: usize = item
@@ -160,7 +160,7 @@ fn action_of(
             if size > LARGEST {
                 Err(too_large(&name_of(row, layout), size))
             } else {
-                Ok(ItemAction::Put(item))
+                Ok(ItemWriteAction::Put(item))
             }
         }
     }
@@ -221,7 +221,7 @@ mod tests {
     use driftless_core::model::{BackendItem, ChangeBatch, SourceTable};
 
     use super::*;
-    use crate::table_shape::DynamoTableShape;
+    use crate::table_shape::DynamoTableDefinition;
     use crate::teleport_item::from_item;
 
     const NOW: UnixMicros = 1_775_044_800_000_000;
@@ -259,9 +259,9 @@ mod tests {
         let coalesced =
             CoalescedItemChanges::of(&changes(&Arc::default(), &rows), DataLayout::Cluster, NOW)?;
         let path = |item: &ItemAttributes| item["FullPath"].as_s().unwrap().clone();
-        let say = |(_, action): &(String, ItemAction)| match action {
-            ItemAction::Delete(key) => format!("{} goes", path(key)),
-            ItemAction::Put(item) => {
+        let say = |(_, action): &(String, ItemWriteAction)| match action {
+            ItemWriteAction::Delete(key) => format!("{} goes", path(key)),
+            ItemWriteAction::Put(item) => {
                 let value = item["Value"].as_b().unwrap().as_ref().to_vec();
                 format!("{} is {}", path(item), String::from_utf8(value).unwrap())
             }
@@ -358,7 +358,7 @@ mod tests {
 
     #[test]
     fn expired_raw_item_is_written_with_every_attribute() {
-        let shape = DynamoTableShape::teleport(None);
+        let shape = DynamoTableDefinition::teleport(None);
         let keys = DynamoKeyCodec::raw(&shape);
         let table = Arc::new(SourceTable {
             name: String::new(),
@@ -370,7 +370,7 @@ mod tests {
             .unwrap();
         let changes = changes(&table, &[(ChangeOp::Put, &key, row(Some(1), b"v"))]);
         let coalesced = CoalescedItemChanges::of(&changes, DataLayout::Raw, NOW).unwrap();
-        let (_, ItemAction::Put(item)) = &coalesced.items[0] else {
+        let (_, ItemWriteAction::Put(item)) = &coalesced.items[0] else {
             panic!("{coalesced:?}")
         };
         let mut names: Vec<_> = item.keys().collect();

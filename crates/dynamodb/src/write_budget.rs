@@ -14,7 +14,7 @@ const PARTITION: i64 = 1_000;
 const LONGEST: f64 = 5.0;
 
 #[derive(Debug, Default)]
-pub(crate) struct WriteBudget {
+pub(crate) struct WriteCapacityBudget {
     /// Units a second; `None` until a write is refused.
     rate: Option<f64>,
     next_turn: Option<Instant>,
@@ -22,7 +22,7 @@ pub(crate) struct WriteBudget {
     lowered: Option<Instant>,
 }
 
-impl WriteBudget {
+impl WriteCapacityBudget {
     /// Returns when a transaction of `units` may be sent.
     pub(crate) fn reserve(&mut self, now: Instant, units: u64) -> Instant {
         let Some(rate) = &mut self.rate else {

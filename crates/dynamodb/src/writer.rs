@@ -17,7 +17,7 @@ use aws_sdk_dynamodb::types::{
     CancellationReason, ConditionCheck, ReturnValuesOnConditionCheckFailure, TransactWriteItem,
 };
 use driftless_core::backoff::RetryBackoff;
-use driftless_core::conditional_sink::{CommitResponse, LaneCommits};
+use driftless_core::conditional_sink::{CommitResponse, LaneCommitSender};
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{Checkpoint, LaneClaim, LaneCommit, LaneRecord, PartitionId};
 use driftless_core::timing::wall_clock;
@@ -25,11 +25,11 @@ use tokio::time::{Instant, sleep_until};
 
 use crate::body::ItemAttributes;
 use crate::conditional_update::ConditionalUpdate;
-use crate::connect::{TableClient, is_transient};
+use crate::connect::{DynamoTableClient, is_transient};
 use crate::errors::{DynamoErrorCause, IndexMismatch, cause, of_cause, of_reason};
 use crate::key_codec::DynamoKeyCodec;
 use crate::ledger::{
-    PositionWrites, n, {self},
+    CheckpointPositionWrites, n, {self},
 };
 use crate::transaction::{
     ACTIONS, CoalescedItemChanges, incomplete, {self},
@@ -50,8 +50,8 @@ const CLEARED: usize = ACTIONS - 1;
 const ATTEMPT: &str = "send a transaction";
 
 /// Sends the commits of one lane, under the epoch of one claim.
-pub struct DynamoLane {
-    access: TableClient,
+pub struct DynamoLaneWriter {
+    access: DynamoTableClient,
     pipeline: String,
     /// The sort key of the lane's record.
     lane: String,
@@ -67,7 +67,7 @@ pub struct CommittedPositions {
     /// Partitions whose positions are in the lane's own item.
     ahead: BTreeSet<PartitionId>,
     /// The positions that the commit writes.
-    writes: PositionWrites,
+    writes: CheckpointPositionWrites,
 }
 
 impl CommittedPositions {
@@ -78,12 +78,12 @@ impl CommittedPositions {
         Self {
             checkpoint,
             ahead,
-            writes: PositionWrites::default(),
+            writes: CheckpointPositionWrites::default(),
         }
     }
 }
 
-impl LaneCommits for DynamoLane {
+impl LaneCommitSender for DynamoLaneWriter {
     type Positions = CommittedPositions;
 
     fn positions_after(
@@ -169,9 +169,9 @@ impl LaneCommits for DynamoLane {
     }
 }
 
-impl DynamoLane {
+impl DynamoLaneWriter {
     /// Creates the writer of a lane that was just claimed.
-    pub fn new(access: &TableClient, claim: &LaneClaim, division: &str, epoch: u64) -> Self {
+    pub fn new(access: &DynamoTableClient, claim: &LaneClaim, division: &str, epoch: u64) -> Self {
         let pipeline = claim.pipeline.as_str().to_owned();
         let lane = ledger::lane(division, claim.lane);
         Self {
@@ -291,8 +291,8 @@ impl DynamoLane {
             let found = match error.as_service_error() {
                 Some(TransactWriteItemsError::TransactionCanceledException(canceled)) => {
                     match self.judge(canceled.cancellation_reasons(), name).await? {
-                        CancellationResponse::Refused(answer) => return Ok(Ok(answer)),
-                        CancellationResponse::Retry(cause) => cause,
+                        CanceledTransactionAction::Refused(answer) => return Ok(Ok(answer)),
+                        CanceledTransactionAction::Retry(cause) => cause,
                     }
                 }
                 _ => cause(&error),
@@ -336,7 +336,7 @@ impl DynamoLane {
         &self,
         reasons: &[CancellationReason],
         name: &(dyn Fn(usize) -> String + Sync),
-    ) -> Result<CancellationResponse> {
+    ) -> Result<CanceledTransactionAction> {
         let mut later = DynamoErrorCause::Canceled;
         for (index, reason) in reasons.iter().enumerate() {
             let Some(cause) = of_reason(reason) else {
@@ -344,7 +344,7 @@ impl DynamoLane {
             };
             match cause {
                 DynamoErrorCause::ConditionFailed if index == 0 => {
-                    return Ok(CancellationResponse::Refused(match reason.item() {
+                    return Ok(CanceledTransactionAction::Refused(match reason.item() {
                         Some(item) => self.read(item)?,
                         None => self.read_state().await?,
                     }));
@@ -357,12 +357,12 @@ impl DynamoLane {
                 cause => return Err(of_cause(&format!("write {}", name(index)), cause)),
             }
         }
-        Ok(CancellationResponse::Retry(later))
+        Ok(CanceledTransactionAction::Retry(later))
     }
 }
 
 /// What to do about a canceled transaction.
-enum CancellationResponse {
+enum CanceledTransactionAction {
     Refused(CommitResponse),
     Retry(DynamoErrorCause),
 }

@@ -10,10 +10,10 @@ use std::collections::{BTreeMap, BTreeSet, HashSet, VecDeque};
 use std::hash::BuildHasher;
 use std::sync::Arc;
 
-use driftless_core::damage_policy::{DamagePolicy, ItemWeight, VitalItems};
+use driftless_core::damage_policy::{DamagePolicy, ItemImportance, VitalItems};
 use driftless_core::model::{
-    BrakeHold, ChangeBatch, ChangeOp, Checkpoint, DetectedDamage, HeldBacklog, ItemCensus,
-    PartitionId, Position, RowChange, UnixMicros, commit_time,
+    BrakeHold, ChangeBatch, ChangeOp, Checkpoint, DetectedDamage, HeldDamageBacklog, PartitionId,
+    Position, RowChange, StoreItemCounts, UnixMicros, commit_time,
 };
 use foldhash::quality::FixedState;
 use jiff::Timestamp;
@@ -28,14 +28,14 @@ const HASHER: FixedState = FixedState::with_seed(0x62_7261_6b65);
 
 /// How many items without expiry a class may lose within [`WINDOW`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct BrakeThreshold {
+pub struct DeletionThreshold {
     /// The brake trips above this share, in percent. At 100, only vital items and the last of an essential class trip it.
     pub percent: u8,
     /// A share trips it only with at least this many items.
     pub min_items: u64,
 }
 
-impl Default for BrakeThreshold {
+impl Default for DeletionThreshold {
     fn default() -> Self {
         Self {
             percent: 20,
@@ -46,14 +46,14 @@ impl Default for BrakeThreshold {
 
 /// What trips a brake.
 #[derive(Clone)]
-pub struct BrakeRules {
+pub struct DamageBrakeRules {
     /// What each item is worth.
     pub policy: Arc<dyn DamagePolicy>,
     /// How many may go.
-    pub threshold: BrakeThreshold,
+    pub threshold: DeletionThreshold,
 }
 
-impl BrakeRules {
+impl DamageBrakeRules {
     /// Returns the damage, if `class` must not lose `deleted` `of` its items. `has_items` says whether a class has any
     /// afterwards.
     pub fn judge(
@@ -63,7 +63,7 @@ impl BrakeRules {
         of: u64,
         has_items: impl Fn(&str) -> bool,
     ) -> Option<DetectedDamage> {
-        let BrakeThreshold { percent, min_items } = self.threshold;
+        let DeletionThreshold { percent, min_items } = self.threshold;
         let is_too_many = deleted >= min_items && deleted * 100 > of * u64::from(percent);
 
         let is_emptied =
@@ -79,12 +79,12 @@ impl BrakeRules {
     }
 }
 
-/// The items of one [`ItemWeight`], by their classes.
+/// The items of one [`ItemImportance`], by their classes.
 #[derive(Clone, Default)]
-struct ClassCensuses(BTreeMap<String, ClassCensus>);
+struct ItemCountsByClass(BTreeMap<String, ItemClassCount>);
 
-impl ClassCensuses {
-    /// See [`ClassCensus::insert`].
+impl ItemCountsByClass {
+    /// See [`ItemClassCount::insert`].
     fn insert(&mut self, class: &str, hash: u64) -> bool {
         match self.0.get_mut(class) {
             Some(known) => known.insert(hash),
@@ -109,7 +109,7 @@ impl ClassCensuses {
         &mut self,
         row: RowChange<'_>,
         class: Option<&str>,
-        mut shrunk: impl FnMut(&str, &mut ClassCensus, usize),
+        mut shrunk: impl FnMut(&str, &mut ItemClassCount, usize),
     ) {
         if row.op == ChangeOp::Clear {
             let table = &row.table.name;
@@ -137,7 +137,7 @@ impl ClassCensuses {
 
 /// The items without expiry of one class.
 #[derive(Clone, Default)]
-struct ClassCensus {
+struct ItemClassCount {
     /// The hashes that begin with `level` zero bits.
     keys: HashSet<u64, FixedState>,
     level: u32,
@@ -145,7 +145,7 @@ struct ClassCensus {
     peaks: VecDeque<(UnixMicros, usize)>,
 }
 
-impl ClassCensus {
+impl ItemClassCount {
     /// Returns whether the class may have had the key already. That is unknown outside the sample.
     fn insert(&mut self, hash: u64) -> bool {
         let is_new = hash.leading_zeros() >= self.level && self.keys.insert(hash);
@@ -191,9 +191,9 @@ impl ClassCensus {
 
 /// When something has happened within the last [`WINDOW`]: each second, with the first time in it.
 #[derive(Clone, Default)]
-struct RecentTimes(BTreeMap<i64, UnixMicros>);
+struct SlidingWindowCounter(BTreeMap<i64, UnixMicros>);
 
-impl RecentTimes {
+impl SlidingWindowCounter {
     fn note(&mut self, at: UnixMicros) {
         self.0
             .entry(at / SECOND)
@@ -247,18 +247,18 @@ impl LongTransactions {
 /// The census of one replica, including the changes that are on their way there.
 #[derive(Clone)]
 pub struct DamageBrake {
-    rules: BrakeRules,
-    counted: ClassCensuses,
-    uncounted: ClassCensuses,
+    rules: DamageBrakeRules,
+    counted: ItemCountsByClass,
+    uncounted: ItemCountsByClass,
     vital: VitalItems,
     /// The vital items among the rows that were [struck](Self::strike).
     struck_vital: VitalItems,
     /// The classes of the counted ones.
     struck_classes: BTreeSet<String>,
     /// Overwrites of items without expiry. The others are overwritten all the time.
-    overwrites: RecentTimes,
+    overwrites: SlidingWindowCounter,
     /// Overwrites that have left a resource unreadable.
-    garbled: RecentTimes,
+    garbled: SlidingWindowCounter,
     /// For each partition within a transaction, the time of its first change.
     open_since: BTreeMap<PartitionId, UnixMicros>,
     long_transactions: LongTransactions,
@@ -272,16 +272,16 @@ pub struct DamageBrake {
 
 impl DamageBrake {
     /// Creates the brake of an empty replica. It is not armed.
-    pub fn new(rules: BrakeRules) -> Self {
+    pub fn new(rules: DamageBrakeRules) -> Self {
         Self {
             rules,
-            counted: ClassCensuses::default(),
-            uncounted: ClassCensuses::default(),
+            counted: ItemCountsByClass::default(),
+            uncounted: ItemCountsByClass::default(),
             vital: VitalItems::new(),
             struck_vital: VitalItems::new(),
             struck_classes: BTreeSet::new(),
-            overwrites: RecentTimes::default(),
-            garbled: RecentTimes::default(),
+            overwrites: SlidingWindowCounter::default(),
+            garbled: SlidingWindowCounter::default(),
             open_since: BTreeMap::new(),
             long_transactions: LongTransactions::default(),
             is_armed: false,
@@ -364,7 +364,12 @@ impl DamageBrake {
     }
 
     /// Adds to `backlog` all damage that the changes of `batch` after the position `from` do.
-    pub fn survey(&mut self, batch: &ChangeBatch, from: &Position, backlog: &mut HeldBacklog) {
+    pub fn survey(
+        &mut self,
+        batch: &ChangeBatch,
+        from: &Position,
+        backlog: &mut HeldDamageBacklog,
+    ) {
         for row in batch.rows_after(from) {
             let (_, damages) = self.apply(row, false, Some(row.at), None);
             damages.into_iter().for_each(|damage| backlog.note(damage));
@@ -373,9 +378,9 @@ impl DamageBrake {
     }
 
     /// Returns how many items there are. `at` is the time of that state.
-    pub fn census(&self, at: Timestamp) -> ItemCensus {
-        let size = |class: &ClassCensus| class.items(class.keys.len());
-        ItemCensus {
+    pub fn census(&self, at: Timestamp) -> StoreItemCounts {
+        let size = |class: &ItemClassCount| class.items(class.keys.len());
+        StoreItemCounts {
             at,
             classes: self
                 .counted
@@ -397,13 +402,13 @@ impl DamageBrake {
     pub fn strike(&mut self, row: RowChange<'_>) {
         let policy = &self.rules.policy;
         let weight = policy.weight(row, false);
-        if matches!(weight, None | Some(ItemWeight::Void)) {
+        if matches!(weight, None | Some(ItemImportance::Void)) {
             return;
         }
 
         if let Some(class) = policy.class(row) {
             self.counted.withdraw(class, HASHER.hash_one(row.key));
-            if weight == Some(ItemWeight::Counted) && !self.struck_classes.contains(class) {
+            if weight == Some(ItemImportance::Counted) && !self.struck_classes.contains(class) {
                 self.struck_classes.insert(class.to_owned());
             }
         }
@@ -456,9 +461,9 @@ impl DamageBrake {
     ) -> (bool, Vec<DetectedDamage>) {
         let weight = match row.op {
             ChangeOp::Put | ChangeOp::Patch => self.rules.policy.weight(row, from_sink),
-            ChangeOp::Delete | ChangeOp::Clear => Some(ItemWeight::Void),
+            ChangeOp::Delete | ChangeOp::Clear => Some(ItemImportance::Void),
         };
-        let is_void = weight == Some(ItemWeight::Void);
+        let is_void = weight == Some(ItemImportance::Void);
 
         let mut damages = self.apply_vital(row, from_sink, !is_void);
         if let Some(covers) = covers {
@@ -472,7 +477,7 @@ impl DamageBrake {
         let overwrites = match class {
             Some(class) => {
                 let (own, other) = match weight {
-                    Some(ItemWeight::Counted) => (&mut self.counted, &mut self.uncounted),
+                    Some(ItemImportance::Counted) => (&mut self.counted, &mut self.uncounted),
                     _ => (&mut self.uncounted, &mut self.counted),
                 };
                 let hash = HASHER.hash_one(row.key);

@@ -11,7 +11,8 @@ use std::time::Duration;
 use driftless_core::batch_pool::BatchPool;
 use driftless_core::error::{Error, ErrorKind, Result};
 use driftless_core::model::{
-    Checkpoint, LaneClaim, PartitionId, PipelineRecord, PipelineScope, Position, UnixMicros,
+    Checkpoint, LaneClaim, PartitionId, PipelineRecord, Position, StoredPipelineSettings,
+    UnixMicros,
 };
 use driftless_core::sink::SinkWriter;
 use driftless_core::source::{BoxedFuture, CaptureMethod};
@@ -22,17 +23,17 @@ use futures_util::stream::FuturesUnordered;
 use crate::flow::dispatcher::LaneDispatcher;
 use crate::flow::ended_partitions::EndedPartitions;
 use crate::flow::frontier::CommitFrontier;
-use crate::flow::guard_monitor::GuardMonitor;
+use crate::flow::guard_monitor::LiveClusterMonitor;
 use crate::lane::LaneStateMachine;
 use crate::lane::append_only::AppendOnlyFilter;
 use crate::lane::keepalive::LaneKeepalive;
-use crate::lane::patches::{PatchResolver, StagedKeys};
+use crate::lane::patches::{PartialUpdateResolver, StagedKeySet};
 use crate::lane::progress::LaneProgress;
 use crate::lane::queue::{LaneQueueReceiver, inbox};
 use crate::lane::runner::{LaneRunner, LaneSignals};
 use crate::pipeline::EnginePipeline;
 use crate::replication_mode::ReplicationMode;
-use crate::status::{PipelinePhase, RequestKind};
+use crate::status::{BackendRequestKind, PipelinePhase};
 use crate::status_reason::StatusReason;
 use crate::{gauges, preflight};
 
@@ -53,7 +54,7 @@ pub(crate) struct ClaimedLanes<'a> {
     /// The epoch under which each lane was claimed.
     pub(crate) epochs: Vec<u64>,
     /// Detects a running cluster on the destination.
-    watch: GuardMonitor,
+    watch: LiveClusterMonitor,
     /// Number of changes that earlier sessions committed.
     changes_before: u64,
     next_tick: Duration,
@@ -105,7 +106,7 @@ impl<'a> ClaimedLanes<'a> {
         let lanes = pipeline
             .unless_stopped(Box::pin(preflight::lanes(pipeline, record.as_ref())))
             .await?;
-        let scope = PipelineScope {
+        let scope = StoredPipelineSettings {
             lanes,
             ..settings.scope.clone()
         };
@@ -137,7 +138,7 @@ impl<'a> ClaimedLanes<'a> {
                 foreign: is_shared,
             };
             let taken = pipeline.status.confirmed(
-                RequestKind::Write,
+                BackendRequestKind::Write,
                 pipeline.clock.now(),
                 pipeline.sink.claim(&claim),
             );
@@ -199,7 +200,7 @@ impl<'a> ClaimedLanes<'a> {
             gauges: gauges::PipelineGauges::new(settings.id.as_str()),
             ended,
             epochs,
-            watch: GuardMonitor::new(
+            watch: LiveClusterMonitor::new(
                 pipeline.guard.clone(),
                 Arc::clone(&pipeline.clock),
                 periods.guard,
@@ -230,17 +231,17 @@ impl<'a> ClaimedLanes<'a> {
         lane.shows_life = number == 0;
         lane.coalescer.append_only.clone_from(&pipeline.append_only);
         LaneRunner {
-            report: gauges::LaneReport::new(id.as_str(), number, pipeline.status.clone()),
+            report: gauges::LaneCommitReporter::new(id.as_str(), number, pipeline.status.clone()),
             lane,
             writer,
             inbox,
             answers: VecDeque::new(),
-            patches: PatchResolver {
+            patches: PartialUpdateResolver {
                 source: Arc::clone(&pipeline.source),
                 source_store: Arc::clone(&pipeline.source_store),
                 sink_store: Arc::clone(&pipeline.sink_store),
             },
-            staged: StagedKeys::default(),
+            staged: StagedKeySet::default(),
             append_only: AppendOnlyFilter::of(pipeline).map(Arc::new),
             done: LaneProgress::default(),
             signals: signals.clone(),

@@ -10,13 +10,13 @@ use driftless_core::telemetry::{self, names};
 use metrics::{Counter, Gauge, counter, gauge};
 
 use crate::diff::comparison_counts::ComparisonCounts;
-use crate::status::{EngineStatus, StatusHandle};
+use crate::status::{EngineStatus, EngineStatusHandle};
 
 /// Reports the commits of one lane.
-pub struct LaneReport {
+pub struct LaneCommitReporter {
     pub(crate) pipeline: String,
     lane: u16,
-    pub(crate) status: StatusHandle,
+    pub(crate) status: EngineStatusHandle,
     /// Whether the status says that the sink refuses commits.
     is_refused: bool,
     /// How many items the lane left out because their value is empty. The next two fields count the other reasons.
@@ -31,9 +31,9 @@ pub struct LaneReport {
     split: Counter,
 }
 
-impl LaneReport {
+impl LaneCommitReporter {
     /// Creates the reporter for one lane of a pipeline.
-    pub fn new(pipeline: &str, lane: u16, status: StatusHandle) -> Self {
+    pub fn new(pipeline: &str, lane: u16, status: EngineStatusHandle) -> Self {
         let pipeline = pipeline.to_owned();
         Self {
             lane,
@@ -158,7 +158,7 @@ impl LaneReport {
     }
 }
 
-impl Drop for LaneReport {
+impl Drop for LaneCommitReporter {
     fn drop(&mut self) {
         self.no_longer_refused();
     }

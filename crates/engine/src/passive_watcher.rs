@@ -7,16 +7,16 @@
 
 use std::time::Duration;
 
-use driftless_core::model::{LaneActivity, OwnerId, PipelineRecord};
+use driftless_core::model::{LaneActivityCounters, OwnerId, PipelineRecord};
 
 /// Watches the sink's record of one pipeline.
 #[derive(Debug)]
-pub(crate) struct PassiveWatcher {
-    seen: Option<(LaneActivity, Duration)>,
+pub(crate) struct TakeoverWatcher {
+    seen: Option<(LaneActivityCounters, Duration)>,
     takeover_after: Duration,
 }
 
-impl PassiveWatcher {
+impl TakeoverWatcher {
     /// Creates a passive process that may claim a pipeline whose record has not changed for `takeover_after`.
     pub(crate) fn new(takeover_after: Duration) -> Self {
         Self {
@@ -54,7 +54,7 @@ impl PassiveWatcher {
 
 #[cfg(test)]
 mod tests {
-    use driftless_core::model::{LaneRecord, PipelineScope};
+    use driftless_core::model::{LaneRecord, StoredPipelineSettings};
 
     use super::*;
 
@@ -66,7 +66,7 @@ mod tests {
             }],
             ..PipelineRecord::new(
                 OwnerId(owner.into()),
-                PipelineScope {
+                StoredPipelineSettings {
                     layout: String::new(),
                     extent: String::new(),
                     lanes: 1,
@@ -89,7 +89,7 @@ mod tests {
             }],
             ..record("them", 0)
         };
-        let mut passive = PassiveWatcher::new(seconds(10));
+        let mut passive = TakeoverWatcher::new(seconds(10));
         // The last record is a new claim, although the sums of its counters equal those before.
         for (at, record) in [
             (0, lane(1, 5, 0)),
@@ -110,7 +110,7 @@ mod tests {
     fn owner_claims_at_once_and_a_passive_after_silence() {
         let us = OwnerId("us".into());
         let seconds = Duration::from_secs;
-        let mut passive = PassiveWatcher::new(seconds(10));
+        let mut passive = TakeoverWatcher::new(seconds(10));
         assert!(passive.may_claim(None, &us, false, seconds(0)));
         assert!(passive.may_claim(Some(&record("us", 1)), &us, false, seconds(0)));
         assert!(passive.may_claim(Some(&record("them", 1)), &us, true, seconds(0)));

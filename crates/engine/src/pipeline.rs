@@ -2,31 +2,31 @@
 
 use std::sync::Arc;
 
-use driftless_core::append_only::AppendOnly;
-use driftless_core::control_record::ControlStore;
+use driftless_core::append_only::AppendOnlyPolicy;
+use driftless_core::control_record::ControlRecordStore;
 use driftless_core::convert::RowConverter;
 use driftless_core::damage_policy::DamagePolicy;
 use driftless_core::endpoint::BackendInspector;
 use driftless_core::error::Result;
 use driftless_core::live_cluster_guard::LiveClusterGuard;
 use driftless_core::model::{
-    BrakeHold, ChangeBatch, OwnerId, PipelineId, PipelineScope, UnixMicros,
+    BrakeHold, ChangeBatch, OwnerId, PipelineId, StoredPipelineSettings, UnixMicros,
 };
 use driftless_core::sink::Sink;
-use driftless_core::source::{BoxedFuture, CaptureMethod, CaptureProfile, Source};
+use driftless_core::source::{BoxedFuture, CaptureMethod, PollingCaptureProfile, Source};
 use driftless_core::store::RowStore;
 use driftless_core::timing::TimingSettings;
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 
 use crate::admission::{Overrides, WriteRefusal, admit};
-use crate::brake::BrakeThreshold;
+use crate::brake::DeletionThreshold;
 use crate::clock::Clock;
 use crate::diff::comparison_counts::ComparisonCounts;
 use crate::lane::executor::LaneExecutor;
 use crate::lane::runner::unless_stopped;
 use crate::replication_mode::ReplicationMode;
-use crate::status::StatusHandle;
+use crate::status::EngineStatusHandle;
 
 /// A request to a running pipeline: compare both sides and write the differences. The pipeline sends the result through
 /// this channel.
@@ -43,7 +43,7 @@ pub struct EngineSettings {
     /// The owner that claims the pipeline.
     pub owner: OwnerId,
     /// Settings that belong to the pipeline, not to the process that runs it. The sink records them.
-    pub scope: PipelineScope,
+    pub scope: StoredPipelineSettings,
     /// Bytes of memory for changes in flight.
     pub memory: usize,
     /// How many ranges to read in parallel during the first copy.
@@ -51,7 +51,7 @@ pub struct EngineSettings {
     /// What becomes of the rows that are already in the sink.
     pub mode: ReplicationMode,
     /// When the brake trips; `None` turns it off. It needs [`EnginePipeline::control`].
-    pub brake: Option<BrakeThreshold>,
+    pub brake: Option<DeletionThreshold>,
     /// Up to when an earlier process has completed the sink, if that is known.
     pub complete: Option<UnixMicros>,
     /// Whether a table in trouble is resynced or stopped alone. That resync passes no journal and no brake.
@@ -105,7 +105,7 @@ pub struct EnginePipeline {
     /// Current rows of the sink.
     pub sink_store: Arc<dyn RowStore>,
     /// Set if the source is a log whose events the sink must keep.
-    pub append_only: Option<Arc<dyn AppendOnly>>,
+    pub append_only: Option<Arc<dyn AppendOnlyPolicy>>,
     /// Converts between the two backends.
     pub converter: Arc<dyn RowConverter>,
     /// Says what the rows are worth, for the brake and the checks of the source.
@@ -114,7 +114,7 @@ pub struct EnginePipeline {
     /// if the user allows such writes.
     pub guard: Option<Arc<dyn LiveClusterGuard>>,
     /// Records the holds of the brake. `None` if the destination cannot.
-    pub control: Option<Arc<dyn ControlStore>>,
+    pub control: Option<Arc<dyn ControlRecordStore>>,
     /// Ends an earlier promotion of the destination. `None` leaves it in force.
     pub demotion: Option<Arc<dyn DestinationDemoter>>,
     /// Saves the rows that a comparison overwrites or removes. `None` discards them.
@@ -124,7 +124,7 @@ pub struct EnginePipeline {
     /// Runs the lanes.
     pub host: Arc<dyn LaneExecutor>,
     /// The pipeline's status, which other tasks can read.
-    pub status: StatusHandle,
+    pub status: EngineStatusHandle,
     /// Cancelled when the pipeline has to drain and stop.
     pub stop: CancellationToken,
 }
@@ -136,7 +136,8 @@ impl EnginePipeline {
             .source
             .feed()
             .filter(|feed| feed.way != CaptureMethod::Compare);
-        self.settings.timing.limits.silence + stream.map(CaptureProfile::delay).unwrap_or_default()
+        self.settings.timing.limits.silence
+            + stream.map(PollingCaptureProfile::delay).unwrap_or_default()
     }
 
     /// Whether the operator has started this process to replace the replica, and it has not done so yet.

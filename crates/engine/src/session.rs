@@ -12,22 +12,22 @@ use std::sync::Arc;
 
 use driftless_core::error::{Error, ErrorKind, Result};
 use driftless_core::model::{
-    BrakeHold, Checkpoint, DetectedDamage, PipelineRecord, Position, SourceTable, WalkId,
+    BrakeHold, Checkpoint, DetectedDamage, FullScanId, PipelineRecord, Position, SourceTable,
 };
 use driftless_core::page_reader::each_row_within;
 use driftless_core::source::ChangeStream;
 use driftless_core::telemetry::waits::waiting;
-use driftless_core::transform::{RowTransform, WithTransform};
+use driftless_core::transform::{RowTransform, TransformedRows};
 use tokio::sync::mpsc;
 
 use crate::admission::WriteRefusal;
 use crate::claimed_lanes::{ClaimedLanes, PREPARE, SETTLE, TABLES};
 use crate::diff::rollback_loss::RollbackLoss;
-use crate::flow::needless_deletes::NeedlessDeletes;
+use crate::flow::needless_deletes::RedundantDeleteFilter;
 use crate::phase::copy_once::{self, CopyOutcome};
 use crate::phase::follow::FollowEndReason;
-use crate::phase::gap::SuspectedGap;
-use crate::phase::stale_tables::{RefittedTables, WithoutTables};
+use crate::phase::gap::SuspectedStreamGap;
+use crate::phase::stale_tables::{TableExclusionFilter, TablesReadyForResync};
 use crate::phase::{covered_tables, follow, hold, snapshot, stale_tables};
 use crate::pipeline::{EnginePipeline, RepairRequest};
 use crate::retry::{self, ErrorReaction};
@@ -46,7 +46,7 @@ const RANGES_MAX: usize = 64;
 pub(crate) async fn run(
     pipeline: &EnginePipeline,
     record: Option<PipelineRecord>,
-    gap: &mut Option<SuspectedGap>,
+    gap: &mut Option<SuspectedStreamGap>,
     tripped: &mut Option<BrakeHold>,
     repairs: &mut mpsc::Receiver<RepairRequest>,
     made_progress: &mut bool,
@@ -58,7 +58,7 @@ pub(crate) async fn run(
     let gap_here = gap
         .take()
         .filter(|gap| gap.at == reached)
-        .or_else(|| SuspectedGap::of_lost_data(&lanes));
+        .or_else(|| SuspectedStreamGap::of_lost_data(&lanes));
     if let Some(gap) = &gap_here {
         claimed.report_gap(gap);
     }
@@ -130,12 +130,12 @@ pub(crate) async fn run(
             error
         };
         *gap = match error.kind() {
-            ErrorKind::PositionLost => Some(SuspectedGap {
+            ErrorKind::PositionLost => Some(SuspectedStreamGap {
                 at,
                 why: error.to_string(),
                 reported: false,
             }),
-            _ => remaining.map(|gap| SuspectedGap {
+            _ => remaining.map(|gap| SuspectedStreamGap {
                 at,
                 reported: true,
                 ..gap
@@ -311,7 +311,7 @@ async fn note_stored_keys(claimed: &mut ClaimedLanes<'_>) -> Result<()> {
     if let Some(picks) = pipeline.settings.seldom_stored
         && claimed.dispatcher.needless_deletes.is_none()
     {
-        let mut needless = NeedlessDeletes::new(picks);
+        let mut needless = RedundantDeleteFilter::new(picks);
         let listed = each_row_within(&*pipeline.sink_store, pipeline.settings.memory, |row| {
             needless.note(row)
         });
@@ -356,7 +356,7 @@ async fn follow_rounds(
 /// Opens the source's stream at the frontier, without the stale tables that are not `refitted`.
 async fn open_tail(
     claimed: &mut ClaimedLanes<'_>,
-    refitted: Option<&RefittedTables>,
+    refitted: Option<&TablesReadyForResync>,
 ) -> Result<Box<dyn ChangeStream>> {
     let mut from = claimed.dispatcher.frontier().checkpoint().tail();
     let stale = stale_tables::left_out(claimed.pipeline, refitted);
@@ -380,10 +380,10 @@ async fn open_tail(
     if stale.is_empty() {
         return Ok(opened);
     }
-    let without: Arc<dyn RowTransform> = Arc::new(WithoutTables(
+    let without: Arc<dyn RowTransform> = Arc::new(TableExclusionFilter(
         from.stale_tables().map(str::to_owned).collect(),
     ));
-    Ok(Box::new(WithTransform::new(opened, &without)))
+    Ok(Box::new(TransformedRows::new(opened, &without)))
 }
 
 /// Checks the source before a resync. A repair that `is_requested` is meant to remove items, and is never held.
@@ -480,7 +480,7 @@ async fn snapshot_position(
     )
     .await?;
     let tables = waiting(TABLES, pipeline.source_store.tables()).await?;
-    let walk = WalkId::Snapshot(generation);
+    let walk = FullScanId::Snapshot(generation);
     let mut upto = vec![(walk.id(), Position::Start), (scope, Position::End)];
     upto.extend(covered_tables::entries(
         pipeline.source_store.as_ref(),
@@ -504,7 +504,7 @@ async fn snapshot_position(
         &pipeline.source_store.ranges(count).await?,
     ));
     if resync {
-        upto.push((WalkId::Sweep(generation).id(), Position::Start));
+        upto.push((FullScanId::Sweep(generation).id(), Position::Start));
     }
     claimed
         .edit_checkpoint(&session_plan::obsolete_entries(lanes), &upto)

@@ -1,15 +1,15 @@
 //! Decides what a session has to do, from the checkpoints of the lanes. Pure.
 //!
 //! A *generation* is a first copy or a resync. A checkpoint holds positions of the source, and the engine's own
-//! *entries*, which [`driftless_core::model::CheckpointEntry`] lists.
+//! *entries*, which [`driftless_core::model::CheckpointMarker`] lists.
 
 use std::collections::BTreeMap;
 
 use driftless_core::model::{
-    Checkpoint, CheckpointEntry, ItemCensus, PartitionId, Position, WalkId, commit_time,
+    Checkpoint, CheckpointMarker, FullScanId, PartitionId, Position, StoreItemCounts, commit_time,
 };
 
-use crate::diff::key_digest::KeyDigest;
+use crate::diff::key_digest::KeySetDigest;
 
 /// The first step of a session.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -43,41 +43,41 @@ fn hashed(text: &str) -> String {
 
 /// Returns the entry for the scope of the copy: the tables and exclusions in `extent`.
 pub fn scope(extent: &str) -> PartitionId {
-    CheckpointEntry::Scope(&hashed(extent)).id()
+    CheckpointMarker::Scope(&hashed(extent)).id()
 }
 
 /// Returns the entry that a finished `clone` writes. It holds the digest of the sink's `keys` for the scope `extent`.
-pub fn cloned(extent: &str, keys: &KeyDigest) -> PartitionId {
-    CheckpointEntry::Cloned(&format!("{}/{keys}", hashed(extent))).id()
+pub fn cloned(extent: &str, keys: &KeySetDigest) -> PartitionId {
+    CheckpointMarker::Cloned(&format!("{}/{keys}", hashed(extent))).id()
 }
 
 /// Returns whether a finished `clone` has recorded a digest of its keys for the scope `extent`; see [`cloned`].
 pub(crate) fn has_key_digest(lanes: &[Checkpoint], extent: &str) -> bool {
     let scope = hashed(extent);
     entries(lanes).any(
-        |(entry, _)| matches!(entry, CheckpointEntry::Cloned(keys) if keys.starts_with(&scope)),
+        |(entry, _)| matches!(entry, CheckpointMarker::Cloned(keys) if keys.starts_with(&scope)),
     )
 }
 
 /// Returns the entry for the identity of the copied source.
 pub fn source(identity: &str) -> PartitionId {
-    CheckpointEntry::Source(&hashed(identity)).id()
+    CheckpointMarker::Source(&hashed(identity)).id()
 }
 
 /// Returns false if the checkpoints show that the copy came from a source other than `identity`.
 pub(crate) fn may_come_from(lanes: &[Checkpoint], identity: &str) -> bool {
-    let is_recorded = entries(lanes).any(|(entry, _)| matches!(entry, CheckpointEntry::Source(_)));
+    let is_recorded = entries(lanes).any(|(entry, _)| matches!(entry, CheckpointMarker::Source(_)));
     !is_recorded || lanes.iter().any(|lane| lane.names(&source(identity)))
 }
 
 /// Returns the partitions that a new generation removes from the lanes' checkpoints.
 pub(crate) fn obsolete_entries(lanes: &[Checkpoint]) -> Vec<PartitionId> {
     let stays = |name: &PartitionId| {
-        CheckpointEntry::of(name).is_some_and(|entry| {
+        CheckpointMarker::of(name).is_some_and(|entry| {
             is_consent(&entry)
                 || matches!(
                     entry,
-                    CheckpointEntry::Loaded | CheckpointEntry::Heartbeat(_)
+                    CheckpointMarker::Loaded | CheckpointMarker::Heartbeat(_)
                 )
         })
     };
@@ -93,8 +93,8 @@ pub(crate) fn obsolete_entries(lanes: &[Checkpoint]) -> Vec<PartitionId> {
 pub fn plan(lanes: &[Checkpoint], extent: &str, lost: bool, foreign: bool) -> SessionPlan {
     let met = Checkpoint::meet(lanes);
     let newest = generation(lanes);
-    let snapshot = WalkId::Snapshot(newest).id();
-    let sweep = WalkId::Sweep(newest).id();
+    let snapshot = FullScanId::Snapshot(newest).id();
+    let sweep = FullScanId::Sweep(newest).id();
     let in_all = |partition: &PartitionId| lanes.iter().all(|lane| lane.names(partition));
     let pinned = newest > 0 && in_all(&snapshot);
     let covered = in_all(&scope(extent));
@@ -116,23 +116,23 @@ pub fn plan(lanes: &[Checkpoint], extent: &str, lost: bool, foreign: bool) -> Se
 /// Returns whether the sink has already been consistent in the current generation. From then on, the sink equals a
 /// state of the source at every checkpoint.
 pub fn was_consistent(lanes: &[Checkpoint]) -> bool {
-    let settled = CheckpointEntry::Settled(generation(lanes)).id();
+    let settled = CheckpointMarker::Settled(generation(lanes)).id();
     lanes
         .iter()
         .all(|lane| *lane.get(&settled) == Position::End)
 }
 
 /// Returns what the sink with this `frontier` had when it last caught up with changes that an operator had accepted.
-/// It is [bounded](ItemCensus::bounded), and lacks the classes that the sink had none of.
-pub fn last_consent(frontier: &Checkpoint) -> Option<ItemCensus> {
+/// It is [bounded](StoreItemCounts::bounded), and lacks the classes that the sink had none of.
+pub fn last_consent(frontier: &Checkpoint) -> Option<StoreItemCounts> {
     let mut accepted = None;
     let mut classes = BTreeMap::new();
     for entry in frontier.entries() {
         match entry {
-            (CheckpointEntry::Accepted(at, vital), Position::End) => {
+            (CheckpointMarker::Accepted(at, vital), Position::End) => {
                 accepted = accepted.max(Some((at, vital)))
             }
-            (CheckpointEntry::Left(items, class), Position::End) => {
+            (CheckpointMarker::Left(items, class), Position::End) => {
                 classes.insert(class.to_owned(), items);
             }
             _ => {}
@@ -140,7 +140,7 @@ pub fn last_consent(frontier: &Checkpoint) -> Option<ItemCensus> {
     }
 
     let (at, vital) = accepted?;
-    Some(ItemCensus {
+    Some(StoreItemCounts {
         at: commit_time(at)?,
         classes,
         vital,
@@ -148,41 +148,44 @@ pub fn last_consent(frontier: &Checkpoint) -> Option<ItemCensus> {
 }
 
 /// Whether [`last_consent`] reads `entry`.
-pub(crate) fn is_consent(entry: &CheckpointEntry<'_>) -> bool {
+pub(crate) fn is_consent(entry: &CheckpointMarker<'_>) -> bool {
     matches!(
         entry,
-        CheckpointEntry::Accepted(..) | CheckpointEntry::Left(..)
+        CheckpointMarker::Accepted(..) | CheckpointMarker::Left(..)
     )
 }
 
 /// Returns the entries from which [`last_consent`] reads `census`.
-pub(crate) fn consent_entries(census: &ItemCensus) -> Vec<PartitionId> {
-    let accepted = CheckpointEntry::Accepted(census.at.as_microsecond(), census.vital);
+pub(crate) fn consent_entries(census: &StoreItemCounts) -> Vec<PartitionId> {
+    let accepted = CheckpointMarker::Accepted(census.at.as_microsecond(), census.vital);
     let classes = census
         .classes
         .iter()
-        .map(|(class, items)| CheckpointEntry::Left(*items, class));
-    classes.chain([accepted]).map(CheckpointEntry::id).collect()
+        .map(|(class, items)| CheckpointMarker::Left(*items, class));
+    classes
+        .chain([accepted])
+        .map(CheckpointMarker::id)
+        .collect()
 }
 
 /// Returns whether an entry says that the sink's data does not match the lanes' positions.
 pub fn is_replaced(lanes: &[Checkpoint]) -> bool {
-    entries(lanes).any(|(entry, _)| entry == CheckpointEntry::Replaced)
+    entries(lanes).any(|(entry, _)| entry == CheckpointMarker::Replaced)
 }
 
 /// Returns the number of the newest generation in any lane, or 0 if there is none.
 pub fn generation(lanes: &[Checkpoint]) -> u64 {
-    newest(lanes, WalkId::Snapshot)
+    newest(lanes, FullScanId::Snapshot)
 }
 
 /// Returns the highest number of a `clone` run in the lanes' checkpoints, or 0 if there is none.
 pub fn newest_clone(lanes: &[Checkpoint]) -> u64 {
-    newest(lanes, WalkId::Clone)
+    newest(lanes, FullScanId::Clone)
 }
 
-fn newest(lanes: &[Checkpoint], walk: fn(u64) -> WalkId) -> u64 {
+fn newest(lanes: &[Checkpoint], walk: fn(u64) -> FullScanId) -> u64 {
     let number = |entry| match entry {
-        CheckpointEntry::Walk(found) if found == walk(found.number()) => Some(found.number()),
+        CheckpointMarker::Walk(found) if found == walk(found.number()) => Some(found.number()),
         _ => None,
     };
     entries(lanes)
@@ -191,7 +194,7 @@ fn newest(lanes: &[Checkpoint], walk: fn(u64) -> WalkId) -> u64 {
         .unwrap_or(0)
 }
 
-fn entries(lanes: &[Checkpoint]) -> impl Iterator<Item = (CheckpointEntry<'_>, &Position)> {
+fn entries(lanes: &[Checkpoint]) -> impl Iterator<Item = (CheckpointMarker<'_>, &Position)> {
     lanes.iter().flat_map(Checkpoint::entries)
 }
 
@@ -202,11 +205,12 @@ pub(crate) fn has_data(checkpoint: &Checkpoint) -> bool {
         .entries()
         .any(|(entry, position)| match (entry, entry.walk()) {
             // A copy without a pin may have started in a destination that already held rows, and so has every resync.
-            (_, Some(WalkId::Clone(_) | WalkId::Sweep(_))) => true,
-            (_, Some(WalkId::Snapshot(_)))
-            | (CheckpointEntry::Loaded | CheckpointEntry::Replaced | CheckpointEntry::Reset, _) => {
-                *position != Position::Start
-            }
+            (_, Some(FullScanId::Clone(_) | FullScanId::Sweep(_))) => true,
+            (_, Some(FullScanId::Snapshot(_)))
+            | (
+                CheckpointMarker::Loaded | CheckpointMarker::Replaced | CheckpointMarker::Reset,
+                _,
+            ) => *position != Position::Start,
             _ => false,
         })
 }
@@ -302,7 +306,7 @@ mod tests {
     fn replaced_data_always_causes_a_resync() {
         let replaced = |lane: &[(&str, Position)]| {
             let mut lane = scoped(lane);
-            lane.advance(&CheckpointEntry::Replaced.id(), &Position::End);
+            lane.advance(&CheckpointMarker::Replaced.id(), &Position::End);
             lane
         };
         let whole = [("!snapshot/3", Position::End), ("!loaded", Position::End)];
@@ -358,12 +362,12 @@ mod tests {
             plan(&[resyncing.clone()], "x", false, false),
             SessionPlan::Resync { generation: 2 }
         );
-        resyncing.advance(&WalkId::Snapshot(2).id(), &Position::End);
+        resyncing.advance(&FullScanId::Snapshot(2).id(), &Position::End);
         assert_eq!(
             plan(&[resyncing.clone()], "x", false, false),
             SessionPlan::Resync { generation: 2 }
         );
-        resyncing.advance(&WalkId::Sweep(2).id(), &Position::End);
+        resyncing.advance(&FullScanId::Sweep(2).id(), &Position::End);
         assert_eq!(
             plan(&[resyncing.clone()], "x", false, false),
             SessionPlan::Follow

@@ -1,7 +1,7 @@
 //! The status that a running pipeline publishes.
 //!
 //! Only the engine writes it. Others read it, and tell the engine what it cannot see, by the methods `note_…` and
-//! [`StatusHandle::request_repair`].
+//! [`EngineStatusHandle::request_repair`].
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -10,10 +10,10 @@ use std::time::Duration;
 use driftless_core::append_only::TamperAlarm;
 use driftless_core::endpoint::PipelineSide;
 use driftless_core::model::{BrakeHold, Checkpoint, UnixMicros};
-use driftless_core::source::{CaptureMethod, CaptureProfile, CompletenessEvidence};
+use driftless_core::source::{CaptureMethod, CompletenessEvidence, PollingCaptureProfile};
 use parking_lot::{Mutex, MutexGuard};
 
-use crate::diff::recent_changes::RecentChanges;
+use crate::diff::recent_changes::RecentChangeLog;
 use crate::diff::rollback_loss::SourceFork;
 use crate::status_reason::StatusReason;
 
@@ -85,8 +85,8 @@ pub struct EngineStatus {
     /// `complete` include this delay.
     pub delay: Duration,
     /// How the source gets its changes, if it is polled.
-    pub feed: Option<CaptureProfile>,
-    /// Whether both sides were [found equal](StatusHandle::note_equal), until the next change arrives.
+    pub feed: Option<PollingCaptureProfile>,
+    /// Whether both sides were [found equal](EngineStatusHandle::note_equal), until the next change arrives.
     pub is_compared: bool,
     /// When the source's stream last brought a new row. Deletes do not count, because rows expire.
     pub last_write: Option<UnixMicros>,
@@ -133,12 +133,12 @@ pub struct EngineStatus {
     /// A problem of the source's stream that a person must solve, in one sentence.
     pub problem: Option<String>,
     /// What the last new connection to the source has shown.
-    pub source_login: LoginStatus,
+    pub source_login: LoginProbeStatus,
     /// The same for the destination.
-    pub sink_login: LoginStatus,
+    pub sink_login: LoginProbeStatus,
     /// The hold that the destination has recorded, until the replica has caught up after its acceptance.
     pub hold: Option<BrakeHold>,
-    /// How the sink was [found to differ](StatusHandle::request_repair). The pipeline repairs it, unless the brake trips,
+    /// How the sink was [found to differ](EngineStatusHandle::request_repair). The pipeline repairs it, unless the brake trips,
     /// and then clears this sentence.
     pub difference: Option<String>,
     /// The attempts to change or remove audit events that no operator has cleared yet.
@@ -147,7 +147,7 @@ pub struct EngineStatus {
 
 /// The result of a fresh login. Open connections outlive a moved name and a changed password.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub enum LoginStatus {
+pub enum LoginProbeStatus {
     /// Nothing is known to be wrong.
     #[default]
     Sound,
@@ -159,7 +159,7 @@ pub enum LoginStatus {
     Moved,
 }
 
-impl LoginStatus {
+impl LoginProbeStatus {
     /// Whether the open connections may have another server than the one that is configured.
     pub fn is_doubtful(&self) -> bool {
         matches!(self, Self::Failed(_) | Self::Moved)
@@ -205,7 +205,7 @@ impl EngineStatus {
             && !self.has_doubtful_login()
     }
 
-    /// See [`LoginStatus::is_doubtful`].
+    /// See [`LoginProbeStatus::is_doubtful`].
     pub fn has_doubtful_login(&self) -> bool {
         self.source_login.is_doubtful() || self.sink_login.is_doubtful()
     }
@@ -241,11 +241,12 @@ impl EngineStatus {
 
     /// Returns how long the source itself may take to see a change. Limits on lag and silence begin after that.
     pub fn feed_delay(&self) -> Duration {
-        self.feed.map_or(Duration::ZERO, CaptureProfile::delay)
+        self.feed
+            .map_or(Duration::ZERO, PollingCaptureProfile::delay)
     }
 
     /// Notes for how long the source's head is overdue. That is no outage while its `feed` keeps answering.
-    pub(crate) fn set_silence(&mut self, overdue: Duration, feed: Option<CaptureProfile>) {
+    pub(crate) fn set_silence(&mut self, overdue: Duration, feed: Option<PollingCaptureProfile>) {
         let is_only_slow = self.silence.is_zero() && feed.is_some_and(|feed| feed.is_answering);
         self.silence = if self.counts_silence && !is_only_slow {
             overdue
@@ -261,7 +262,7 @@ impl EngineStatus {
         let usual = self
             .feed
             .filter(|feed| feed.way == CaptureMethod::Compare)
-            .map_or(Duration::ZERO, CaptureProfile::delay);
+            .map_or(Duration::ZERO, PollingCaptureProfile::delay);
         let has_all =
             self.lag.is_some_and(|lag| lag <= usual) || (!self.silence.is_zero() && self.drained);
         self.phase = if settled && has_all && self.stale_tables.is_empty() {
@@ -274,39 +275,39 @@ impl EngineStatus {
 
 /// The status of a pipeline, which other tasks can read. All clones share one status.
 #[derive(Clone, Debug, Default)]
-pub struct StatusHandle(Arc<StatusState>);
+pub struct EngineStatusHandle(Arc<EngineStatusState>);
 
 #[derive(Debug, Default)]
-struct StatusState {
+struct EngineStatusState {
     status: Mutex<EngineStatus>,
     /// The data from which the lag is computed. All sessions share it, so that a new session does not reset the lag
     /// while the source is silent.
     lag: Mutex<LagTracker>,
-    /// For each [`RequestKind`]: since when a request to the sink waits, if the sink has confirmed none since.
+    /// For each [`BackendRequestKind`]: since when a request to the sink waits, if the sink has confirmed none since.
     unconfirmed: Mutex<[Option<Duration>; 2]>,
-    /// These three outlive a [reset](StatusHandle::reset): they matter most when a name has moved.
-    recent_changes: Mutex<RecentChanges>,
+    /// These three outlive a [reset](EngineStatusHandle::reset): they matter most when a name has moved.
+    recent_changes: Mutex<RecentChangeLog>,
     harmless_fork: Mutex<Option<SourceFork>>,
     has_worked: Mutex<bool>,
 }
 
 /// What a request does. A sink that is locked or full still answers reads.
 #[derive(Clone, Copy)]
-pub(crate) enum RequestKind {
+pub(crate) enum BackendRequestKind {
     Read,
     Write,
 }
 
-impl StatusHandle {
+impl EngineStatusHandle {
     /// Creates the status of a stream that does not run yet.
     pub fn new(name: &str) -> Self {
         let status = Mutex::new(EngineStatus {
             name: name.to_owned(),
             ..EngineStatus::default()
         });
-        Self(Arc::new(StatusState {
+        Self(Arc::new(EngineStatusState {
             status,
-            ..StatusState::default()
+            ..EngineStatusState::default()
         }))
     }
 
@@ -343,7 +344,7 @@ impl StatusHandle {
     }
 
     /// Notes what a new connection to a side has shown. Returns what the one before had shown.
-    pub fn note_login(&self, side: PipelineSide, login: LoginStatus) -> LoginStatus {
+    pub fn note_login(&self, side: PipelineSide, login: LoginProbeStatus) -> LoginProbeStatus {
         let mut status = self.lock();
         let known = match side {
             PipelineSide::Source => &mut status.source_login,
@@ -393,7 +394,7 @@ impl StatusHandle {
     /// as stalled since then.
     pub(crate) async fn confirmed<T, E>(
         &self,
-        access: RequestKind,
+        access: BackendRequestKind,
         now: Duration,
         request: impl Future<Output = Result<T, E>>,
     ) -> Result<T, E> {
@@ -422,7 +423,7 @@ impl StatusHandle {
         *self.0.has_worked.lock()
     }
 
-    pub(crate) fn recent_changes(&self) -> MutexGuard<'_, RecentChanges> {
+    pub(crate) fn recent_changes(&self) -> MutexGuard<'_, RecentChangeLog> {
         self.0.recent_changes.lock()
     }
 
@@ -447,7 +448,7 @@ impl StatusHandle {
 #[derive(Debug, Default)]
 pub struct LagTracker {
     /// The heads that the frontier did not cover at the last check, the oldest first.
-    open: VecDeque<ObservedHead>,
+    open: VecDeque<ObservedSourceHead>,
     /// When the newest head was requested. Changes at the source since then are unknown.
     asked: Option<Duration>,
     /// Request time of the newest head that the frontier has reached.
@@ -455,7 +456,7 @@ pub struct LagTracker {
 }
 
 #[derive(Debug)]
-struct ObservedHead {
+struct ObservedSourceHead {
     /// The earliest time at which the source may have reached `checkpoint`.
     since: Duration,
     /// When this head was requested. If several requests returned it, the time of the last one.
@@ -491,7 +492,7 @@ impl LagTracker {
                 keep
             });
         }
-        self.open.push_back(ObservedHead {
+        self.open.push_back(ObservedSourceHead {
             since: before.unwrap_or(now),
             asked,
             checkpoint: head,

@@ -8,11 +8,11 @@ use driftless_core::telemetry::waits::{of_pipeline, waiting};
 use futures_util::FutureExt as _;
 use tokio::sync::mpsc;
 
-use crate::passive_watcher::PassiveWatcher;
+use crate::passive_watcher::TakeoverWatcher;
 use crate::phase::copy_once::CopyOutcome;
 use crate::pipeline::{EnginePipeline, RepairRequest};
 use crate::retry::{self, ErrorReaction};
-use crate::status::{PipelinePhase, RequestKind};
+use crate::status::{BackendRequestKind, PipelinePhase};
 use crate::status_reason::StatusReason;
 use crate::{gauges, preflight, session};
 
@@ -212,11 +212,11 @@ impl EnginePipeline {
 
     /// Waits until this process may claim the pipeline. Returns the pipeline's record.
     async fn wait_until_claimable(&self) -> Result<Option<PipelineRecord>> {
-        let mut passive = PassiveWatcher::new(self.settings.timing.limits.takeover);
+        let mut passive = TakeoverWatcher::new(self.settings.timing.limits.takeover);
         let mut reported = false;
         loop {
             let record = self.status.confirmed(
-                RequestKind::Read,
+                BackendRequestKind::Read,
                 self.clock.now(),
                 self.sink.inspect(&self.settings.id),
             );

@@ -6,13 +6,13 @@ use driftless_core::error::Result;
 use driftless_core::model::{CheckFinding, DataLayout, FindingSeverity};
 use etcd_client::{Compare, CompareOp, Txn, TxnOp};
 
-use crate::connect::{EtcdCluster, MemberConnection};
+use crate::connect::{EtcdCluster, EtcdMemberConnection};
 use crate::errors::{EtcdErrorCause, cause};
 use crate::key_codec::EtcdKeyCodec;
 use crate::ledger;
-use crate::options::{EtcdOptions, EtcdRole};
-use crate::read_rows::KeyReader;
-use crate::transaction_limits::MeasuredLimits;
+use crate::options::{EtcdOptions, EtcdPipelineSide};
+use crate::read_rows::EtcdRowReader;
+use crate::transaction_limits::MeasuredTransactionLimits;
 
 /// The assumed speed of a first copy over a slow network, in keys per second. A local copy is ten times as fast.
 const KEYS_PER_SECOND: u64 = 4_000;
@@ -62,7 +62,7 @@ pub async fn look(options: &EtcdOptions) -> Vec<CheckFinding> {
     found
 }
 
-async fn connect(options: &EtcdOptions) -> Result<(EtcdCluster, MemberConnection)> {
+async fn connect(options: &EtcdOptions) -> Result<(EtcdCluster, EtcdMemberConnection)> {
     let cluster = EtcdCluster::new(options)?;
     let live = cluster.live().await?;
     Ok((cluster, live))
@@ -70,11 +70,11 @@ async fn connect(options: &EtcdOptions) -> Result<(EtcdCluster, MemberConnection
 
 fn check_member(
     peer: &str,
-    live: &MemberConnection,
-    role: EtcdRole,
+    live: &EtcdMemberConnection,
+    role: EtcdPipelineSide,
     found: &mut Vec<CheckFinding>,
 ) {
-    if role == EtcdRole::Source {
+    if role == EtcdPipelineSide::Source {
         for defect in live.version.defects() {
             found.push(CheckFinding::warning(
                 format!("{peer} is version {}: {defect}", live.version),
@@ -110,7 +110,7 @@ fn check_member(
         0 => (QUOTA, FindingSeverity::Note, "etcd's default quota"),
         quota => (quota, FindingSeverity::Warning, "its quota"),
     };
-    if role == EtcdRole::Sink && health.size > quota / 10 * 8 {
+    if role == EtcdPipelineSide::Sink && health.size > quota / 10 * 8 {
         found.push(CheckFinding::new(
             level,
             format!(
@@ -123,7 +123,11 @@ fn check_member(
     }
 }
 
-async fn check_keys(cluster: &EtcdCluster, live: &MemberConnection, found: &mut Vec<CheckFinding>) {
+async fn check_keys(
+    cluster: &EtcdCluster,
+    live: &EtcdMemberConnection,
+    found: &mut Vec<CheckFinding>,
+) {
     let options = cluster.options();
     if options.user.is_some() && !live.logged_in {
         found.push(CheckFinding::warning(
@@ -131,31 +135,31 @@ async fn check_keys(cluster: &EtcdCluster, live: &MemberConnection, found: &mut 
             "run `etcdctl auth enable`",
         ));
     }
-    let reader = KeyReader::new(cluster);
+    let reader = EtcdRowReader::new(cluster);
     let or_error = |checked: Result<Option<CheckFinding>>| {
         checked.unwrap_or_else(|error| Some(CheckFinding::of_error(&error)))
     };
     found.extend(or_error(check_key_count(&reader).await));
-    if options.role == EtcdRole::Sink {
+    if options.role == EtcdPipelineSide::Sink {
         found.extend(or_error(check_prefix(&reader).await));
         check_writing(cluster, reader.keys.stored(b"/"), found).await;
     }
 }
 
 /// Checks that the keys can be read. A source must also have keys, and enough history for a first copy.
-async fn check_key_count(reader: &KeyReader) -> Result<Option<CheckFinding>> {
+async fn check_key_count(reader: &EtcdRowReader) -> Result<Option<CheckFinding>> {
     let options = reader.cluster.options();
     let (count, _) = reader
         .count(reader.keys.first(b""), reader.keys.end(b""))
         .await?;
-    if options.role == EtcdRole::Source && count == 0 {
+    if options.role == EtcdPipelineSide::Source && count == 0 {
         reader.refuse_foreign_keys().await?;
         return Ok(Some(CheckFinding::error(
             format!("there is no key under {:?}", options.prefix),
             "set `prefix` to the prefix that your application writes to; for Teleport, that is `storage.prefix`",
         )));
     }
-    if options.role == EtcdRole::Sink || options.journaled {
+    if options.role == EtcdPipelineSide::Sink || options.journaled {
         return Ok(None);
     }
     let copy_time = MIN_COPY_SECONDS.max(count / KEYS_PER_SECOND);
@@ -173,7 +177,7 @@ async fn check_key_count(reader: &KeyReader) -> Result<Option<CheckFinding>> {
 
 /// Warns if the prefix also matches keys that may belong to another program. For the prefix `/app`, such a key is
 /// `/app-billing/x`, but not `/app/x`.
-async fn check_prefix(reader: &KeyReader) -> Result<Option<CheckFinding>> {
+async fn check_prefix(reader: &EtcdRowReader) -> Result<Option<CheckFinding>> {
     let prefix = reader.cluster.options().prefix.as_str();
     if reader.keys.layout() != DataLayout::Raw || prefix.is_empty() || prefix.ends_with('/') {
         return Ok(None);
@@ -202,7 +206,7 @@ async fn check_prefix(reader: &KeyReader) -> Result<Option<CheckFinding>> {
 /// Estimates how many seconds of history the cluster keeps, at the current write rate. Returns `None` if the cluster
 /// has never compacted, or is idle. etcd does not report its history's length, so this function searches for the oldest
 /// readable revision.
-async fn history(reader: &KeyReader) -> Result<Option<u64>> {
+async fn history(reader: &EtcdRowReader) -> Result<Option<u64>> {
     const ATTEMPT: &str = "find out how far back the history reaches";
     let (_, newest) = reader.newest().await?;
     // The newest revision known to be compacted, and the oldest known to be readable.
@@ -241,7 +245,7 @@ async fn check_writing(cluster: &EtcdCluster, data: Vec<u8>, found: &mut Vec<Che
             return found.push(CheckFinding::error(error.to_string(), advice));
         }
     }
-    let measured = MeasuredLimits::default();
+    let measured = MeasuredTransactionLimits::default();
     match measured.learn(cluster).await {
         Ok(()) => {
             let ops = measured.max_txn().nested_ops();

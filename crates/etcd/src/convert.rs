@@ -5,7 +5,7 @@
 use std::borrow::Cow;
 
 use driftless_core::convert::{
-    ConversionResult, ItemBodyEditor, ItemCodec, ItemSizeLimit, RowConverter, UnstorableReason,
+    ItemBodyEditor, ItemCodec, ItemSizeLimit, RowConversionResult, RowConverter, UnstorableReason,
 };
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{BackendItem, DataLayout, RowChange, UnixMicros};
@@ -110,13 +110,13 @@ impl RowConverter for RawEtcdConverter {
         row: RowChange<'_>,
         now: UnixMicros,
         _: &mut Vec<u8>,
-    ) -> Result<ConversionResult> {
+    ) -> Result<RowConversionResult> {
         if EtcdRowBody::decode(row.body)?.expired(now) {
-            return Ok(ConversionResult::Delete);
+            return Ok(RowConversionResult::Delete);
         }
         Ok(self
             .left_out(row)?
-            .map_or(ConversionResult::AsIs, ConversionResult::LeaveOut))
+            .map_or(RowConversionResult::AsIs, RowConversionResult::LeaveOut))
     }
 
     fn fill(&self, _: RowChange<'_>, _: RowChange<'_>, _: &mut Vec<u8>) -> Result<bool> {

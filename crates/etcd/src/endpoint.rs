@@ -3,17 +3,19 @@
 use std::sync::{Arc, OnceLock};
 
 use driftless_core::endpoint::{
-    BackendInspector, FreshLogin, ItemCapacity, PipelineOptions, PipelineSide, SinkEndpoint,
-    SourceEndpoint, settings_of,
+    BackendInspector, ItemSizeLimitProbe, NewConnectionProbe, PipelineOptions, PipelineSide,
+    SinkEndpoint, SourceEndpoint, settings_of,
 };
 use driftless_core::error::{Error, ErrorKind, Result};
 use driftless_core::model::{CheckFinding, Checkpoint};
 use driftless_core::source::BoxedFuture;
 
 use crate::errors::{EtcdErrorCause, cause};
-use crate::read_rows::KeyReader;
+use crate::read_rows::EtcdRowReader;
 use crate::settings::EtcdSettings;
-use crate::{EtcdCluster, EtcdOptions, EtcdRole, EtcdSink, EtcdSource, EtcdStore, check, position};
+use crate::{
+    EtcdCluster, EtcdOptions, EtcdPipelineSide, EtcdSink, EtcdSource, EtcdStore, check, position,
+};
 
 pub(crate) fn source(
     settings: &EtcdSettings,
@@ -40,7 +42,7 @@ pub(crate) fn sink(
         control: Some(Arc::new(prefix.cluster.clone())),
         scratch: Some(Arc::new(prefix.cluster.clone())),
         part: prefix.cluster.options().prefix.clone(),
-        capacity: Some(ItemCapacity {
+        capacity: Some(ItemSizeLimitProbe {
             limit,
             largest: sink.records().largest(),
             write_units: None,
@@ -72,9 +74,9 @@ fn open(
     let options = EtcdOptions {
         pipeline: pipeline.name.to_owned(),
         role: if side == PipelineSide::Source {
-            EtcdRole::Source
+            EtcdPipelineSide::Source
         } else {
-            EtcdRole::Sink
+            EtcdPipelineSide::Sink
         },
         prefix: prefix.to_owned(),
         journaled: pipeline.journaled,
@@ -106,28 +108,28 @@ struct EtcdInspector {
 
 impl BackendInspector for EtcdInspector {
     /// Two clusters may have one id. But only within one cluster does no read show a lower revision than an earlier read.
-    fn log_in(&self) -> BoxedFuture<'_, FreshLogin> {
+    fn log_in(&self) -> BoxedFuture<'_, NewConnectionProbe> {
         Box::pin(async {
             let Some(&first_id) = self.first_id.get() else {
                 // The pipeline's own login is still fresh.
-                let (id, _) = KeyReader::new(&self.cluster).newest().await?;
+                let (id, _) = EtcdRowReader::new(&self.cluster).newest().await?;
                 self.first_id.get_or_init(|| id);
-                return Ok(FreshLogin::default());
+                return Ok(NewConnectionProbe::default());
             };
 
-            let fresh = KeyReader::new(&EtcdCluster::new(self.cluster.options())?);
+            let fresh = EtcdRowReader::new(&EtcdCluster::new(self.cluster.options())?);
             let (id, before) = fresh.newest().await?;
             let mut has_moved = first_id != id;
 
             // The pipeline itself reports an open connection that fails.
             if !has_moved
-                && let Ok((open_id, revision)) = KeyReader::new(&self.cluster).newest().await
+                && let Ok((open_id, revision)) = EtcdRowReader::new(&self.cluster).newest().await
             {
                 has_moved = open_id != id
                     || revision < before
                     || (revision > before && fresh.newest().await?.1 < revision);
             }
-            Ok(FreshLogin {
+            Ok(NewConnectionProbe {
                 has_moved,
                 problem: None,
             })
@@ -163,7 +165,7 @@ impl BackendInspector for EtcdInspector {
         reached: &'a Checkpoint,
     ) -> BoxedFuture<'a, Option<String>> {
         Box::pin(async move {
-            let (cluster, newest) = KeyReader::new(&self.cluster).newest().await?;
+            let (cluster, newest) = EtcdRowReader::new(&self.cluster).newest().await?;
             if lineage.is_some_and(|known| known != format!("{cluster:016x}")) {
                 return Ok(Some(
                     "etcd has a new cluster id, as after `snapshot restore`".to_owned(),
@@ -184,7 +186,7 @@ impl BackendInspector for EtcdInspector {
         const BUMP: i64 = 1_000_000_000;
         const ATTEMPT: &str = "compare the revisions of source and destination";
         Box::pin(async move {
-            let reader = KeyReader::new(&self.cluster);
+            let reader = EtcdRowReader::new(&self.cluster);
             let (cluster, newest) = reader.newest().await?;
             let source = position::reached(reached)?;
             let last = source.unwrap_or(0);

@@ -30,9 +30,9 @@ const LATE: i64 = 2;
 
 /// The newest Raft term for which the keys were repaired. Each election begins a new term.
 #[derive(Debug, Default)]
-pub(crate) struct RepairedTerm(AtomicU64);
+pub(crate) struct LeaseRepairRaftTerm(AtomicU64);
 
-impl RepairedTerm {
+impl LeaseRepairRaftTerm {
     /// Returns true to the first caller that passes a new Raft term. That caller must repair the leases.
     pub(crate) fn begin(&self, term: u64) -> bool {
         // ORDERING: Relaxed, it only picks one of several callers.
@@ -40,17 +40,17 @@ impl RepairedTerm {
     }
 }
 
-/// Resets [`RepairedTerm`] when dropped, unless the repair is `done`. So the next caller retries a failed repair.
-struct RetryGuard<'a> {
-    repaired: &'a RepairedTerm,
+/// Resets [`LeaseRepairRaftTerm`] when dropped, unless the repair is `done`. So the next caller retries a failed repair.
+struct LeaseRepairRetryGuard<'a> {
+    repaired: &'a LeaseRepairRaftTerm,
     term: u64,
     done: bool,
 }
 
-impl Drop for RetryGuard<'_> {
+impl Drop for LeaseRepairRetryGuard<'_> {
     fn drop(&mut self) {
         if !self.done {
-            // ORDERING: Relaxed, see `RepairedTerm::begin`.
+            // ORDERING: Relaxed, see `LeaseRepairRaftTerm::begin`.
             self.repaired
                 .0
                 .compare_exchange(self.term, 0, Ordering::Relaxed, Ordering::Relaxed)
@@ -64,11 +64,11 @@ impl Drop for RetryGuard<'_> {
 pub(crate) async fn repair_all(
     cluster: &EtcdCluster,
     grants: &LeaseGrantCache,
-    repaired: &RepairedTerm,
+    repaired: &LeaseRepairRaftTerm,
     fence: &[Compare],
     term: u64,
 ) {
-    let mut guard = RetryGuard {
+    let mut guard = LeaseRepairRetryGuard {
         repaired,
         term,
         done: false,

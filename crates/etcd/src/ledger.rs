@@ -21,7 +21,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use driftless_core::conditional_sink::StoredPipeline;
+use driftless_core::conditional_sink::StoredPipelineRecords;
 use driftless_core::error::{Error, Result};
 use driftless_core::ledger::slot_of;
 use driftless_core::model::versioned_document::damaged;
@@ -58,13 +58,13 @@ pub struct EtcdLedgerFields {
 
 /// Builds the keys of a pipeline's records.
 #[derive(Clone, Debug)]
-pub(crate) struct LedgerKeys {
+pub(crate) struct PipelineRecordKeys {
     name: String,
 }
 
 /// Builds the keys of a lane's records.
 #[derive(Clone, Debug)]
-pub struct LaneNames {
+pub struct LaneRecordKeys {
     root: String,
 }
 
@@ -83,7 +83,7 @@ pub(crate) fn scratch(name: &str) -> Vec<u8> {
     under(&format!("scratch/{name}"))
 }
 
-impl LedgerKeys {
+impl PipelineRecordKeys {
     /// Builds the keys of this pipeline.
     pub(crate) fn new(pipeline: &PipelineId) -> Self {
         // Ordinary pipeline names need no escaping.
@@ -109,8 +109,8 @@ impl LedgerKeys {
         under(&format!("lane/{}/", self.name))
     }
 
-    pub(crate) fn lane(&self, floor: u64, lane: u16) -> LaneNames {
-        LaneNames {
+    pub(crate) fn lane(&self, floor: u64, lane: u16) -> LaneRecordKeys {
+        LaneRecordKeys {
             root: format!("lane/{}/{floor}/{lane}/", self.name),
         }
     }
@@ -120,7 +120,7 @@ impl LedgerKeys {
         &self,
         manifest: &PbKeyValue,
         rows: &[PbKeyValue],
-    ) -> Result<StoredPipeline<EtcdLedgerFields>> {
+    ) -> Result<StoredPipelineRecords<EtcdLedgerFields>> {
         let mut record = PipelineRecord::from_manifest(&manifest.value)?;
         for (number, lane) in (0..).zip(&mut record.lanes) {
             let names = self.lane(record.floor, number);
@@ -133,7 +133,7 @@ impl LedgerKeys {
                 *lane = EtcdLaneRecord::read(&names, rows)?.record();
             }
         }
-        Ok(StoredPipeline {
+        Ok(StoredPipelineRecords {
             record,
             own: EtcdLedgerFields {
                 revision: manifest.mod_revision,
@@ -142,7 +142,7 @@ impl LedgerKeys {
     }
 }
 
-impl LaneNames {
+impl LaneRecordKeys {
     pub fn epoch(&self) -> Vec<u8> {
         under(&format!("{}epoch", self.root))
     }
@@ -190,7 +190,7 @@ impl EtcdLaneRecord {
 
     /// Decodes the record of one lane from its rows.
     pub fn read<'r>(
-        names: &LaneNames,
+        names: &LaneRecordKeys,
         rows: impl IntoIterator<Item = &'r PbKeyValue>,
     ) -> Result<Self> {
         let root = names.all();
@@ -283,7 +283,7 @@ mod tests {
 
     #[test]
     fn record_keys_and_values_are_stable() {
-        let names = LedgerKeys::new(&PipelineId::new("a-b/c"));
+        let names = PipelineRecordKeys::new(&PipelineId::new("a-b/c"));
         let text = |key: Vec<u8>| String::from_utf8(key).unwrap();
         assert_eq!(text(names.pipeline()), "/driftless/pipeline/a-b%2Fc");
 
@@ -294,7 +294,7 @@ mod tests {
 
     #[test]
     fn only_lanes_since_the_last_reset_are_read() {
-        let names = LedgerKeys::new(&PipelineId::new("s"));
+        let names = PipelineRecordKeys::new(&PipelineId::new("s"));
         let partitions = (0..40).map(|n| PartitionId::new(format!("p/\u{e9}\"{n}")));
         let checkpoint: Checkpoint = partitions
             .map(|p| (p, Position::at([0, 255, b'"']).plus(3)))
@@ -316,7 +316,7 @@ mod tests {
         let base: Checkpoint = [(PartitionId::new("b"), Position::End)]
             .into_iter()
             .collect();
-        let scope = driftless_core::model::PipelineScope {
+        let scope = driftless_core::model::StoredPipelineSettings {
             layout: "l".into(),
             extent: "e".into(),
             lanes: 2,

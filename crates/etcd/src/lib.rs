@@ -55,10 +55,10 @@ mod writer;
 
 use std::sync::Arc;
 
-pub use connect::{EtcdCluster, RecentConnection};
+pub use connect::{EtcdCluster, RecentEtcdConnection};
 use driftless_core::endpoint::BackendRegistration;
 use driftless_core::model::BackendName;
-pub use options::{EtcdOptions, EtcdRole};
+pub use options::{EtcdOptions, EtcdPipelineSide};
 pub use settings::EtcdSettings;
 pub use sink::EtcdSink;
 pub use source::EtcdSource;

@@ -13,7 +13,7 @@ pub(crate) const WATCHES: u32 = AHEAD as u32 + 2;
 
 /// Which side of a pipeline the cluster is on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum EtcdRole {
+pub enum EtcdPipelineSide {
     /// driftless only reads the cluster.
     Source,
     /// driftless writes to the cluster.
@@ -26,7 +26,7 @@ pub struct EtcdOptions {
     /// The pipeline's name.
     pub pipeline: String,
     /// Which side the cluster is on.
-    pub role: EtcdRole,
+    pub role: EtcdPipelineSide,
     /// The addresses of the configured members, each with scheme, host and port.
     pub peers: Vec<String>,
     /// The prefix of every key; it begins with a slash in Teleport's layout.
@@ -69,7 +69,7 @@ impl EtcdOptions {
     }
 
     /// Returns the default options for a prefix of the cluster with these peers.
-    pub fn new(pipeline: &str, role: EtcdRole, peers: &[String], prefix: &str) -> Self {
+    pub fn new(pipeline: &str, role: EtcdPipelineSide, peers: &[String], prefix: &str) -> Self {
         Self {
             pipeline: pipeline.to_owned(),
             role,

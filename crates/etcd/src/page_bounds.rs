@@ -11,16 +11,16 @@ use crate::key_codec::after_all;
 /// LIMIT: how many keys the server should count for one request. Counting them takes a few milliseconds, about as long
 /// as reading a full page.
 const MAX_COUNTED: i64 = 10_000;
-/// LIMIT: the most scans that [`ScanBranchTracker`] remembers. A forgotten scan requests its whole remaining range next.
+/// LIMIT: the most scans that [`ScanPrefixTracker`] remembers. A forgotten scan requests its whole remaining range next.
 const MAX_SCANS: usize = 64;
 
-/// Remembers which [`KeyBranch`] each running scan reads next. A scan is identified by the first key of its next page.
+/// Remembers which [`SharedKeyPrefix`] each running scan reads next. A scan is identified by the first key of its next page.
 #[derive(Debug, Default)]
-pub(crate) struct ScanBranchTracker(VecDeque<(Vec<u8>, KeyBranch)>);
+pub(crate) struct ScanPrefixTracker(VecDeque<(Vec<u8>, SharedKeyPrefix)>);
 
 /// A branch: keys that begin with the same bytes.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct KeyBranch {
+pub(crate) struct SharedKeyPrefix {
     /// How many leading bytes all keys of the branch share.
     shared: usize,
     /// How many bytes to subtract from `shared` at the end of this branch, to get the larger branch around it.
@@ -39,20 +39,20 @@ pub(crate) struct RangePageResponse<'a> {
     pub(crate) count: i64,
 }
 
-impl ScanBranchTracker {
+impl ScanPrefixTracker {
     /// Removes and returns the branch of the page that begins at `from`. If none is stored, returns the root branch.
-    pub(crate) fn take(&mut self, from: &[u8]) -> KeyBranch {
+    pub(crate) fn take(&mut self, from: &[u8]) -> SharedKeyPrefix {
         let found = self.0.iter().position(|(begins, _)| begins == from);
         found
             .and_then(|at| self.0.remove(at))
-            .map_or(KeyBranch { shared: 0, up: 1 }, |(_, branch)| branch)
+            .map_or(SharedKeyPrefix { shared: 0, up: 1 }, |(_, branch)| branch)
     }
 
     /// Returns the key at which the scan's next page begins, and remembers the branch of that page. Returns `None` if
     /// the scan has reached `end`.
     pub(crate) fn next(
         &mut self,
-        branch: KeyBranch,
+        branch: SharedKeyPrefix,
         answer: RangePageResponse<'_>,
         end: &[u8],
     ) -> Option<Vec<u8>> {
@@ -62,14 +62,14 @@ impl ScanBranchTracker {
                 if answer.count > MAX_COUNTED && first != last {
                     shared = shared.max(first.iter().zip(last).take_while(|(a, b)| a == b).count());
                 }
-                ([last, b"\0"].concat(), KeyBranch { shared, up: 1 })
+                ([last, b"\0"].concat(), SharedKeyPrefix { shared, up: 1 })
             }
             _ if answer.until == end => return None,
             keys => {
                 let shared = branch.shared.saturating_sub(branch.up);
                 (
                     answer.until,
-                    KeyBranch {
+                    SharedKeyPrefix {
                         shared,
                         up: if keys.is_some() { 1 } else { 2 * branch.up },
                     },
@@ -84,7 +84,7 @@ impl ScanBranchTracker {
     }
 }
 
-impl KeyBranch {
+impl SharedKeyPrefix {
     /// Returns the end (exclusive) of the range to request for a page that begins at the key `from`. That is the end of
     /// this branch, or `end` if that comes first. `end`: the end of the whole scan; a single zero byte means unbounded.
     pub(crate) fn until(self, from: &[u8], end: &[u8]) -> Vec<u8> {
@@ -112,7 +112,7 @@ mod tests {
             };
             (Bound::Included(from.to_vec()), end)
         };
-        let mut branches = ScanBranchTracker::default();
+        let mut branches = ScanPrefixTracker::default();
         let mut found = Vec::new();
         let mut next = Some(from.to_vec());
         let mut asked = 0;

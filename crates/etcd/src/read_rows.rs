@@ -16,12 +16,12 @@ use parking_lot::Mutex;
 
 use crate::body;
 use crate::connect::lease::{
-    LeaseEnd, LeaseExpiryReader, {self},
+    LeaseExpiry, LeaseExpiryReader, {self},
 };
 use crate::connect::{EtcdCluster, EtcdResult, MAX_ANSWER};
 use crate::errors::{EtcdErrorCause, cause};
 use crate::key_codec::EtcdKeyCodec;
-use crate::page_bounds::{RangePageResponse, ScanBranchTracker};
+use crate::page_bounds::{RangePageResponse, ScanPrefixTracker};
 
 /// LIMIT: keys of one page. The server builds the whole answer in memory before the client can refuse it as too large.
 /// In the worst case, each value has 1.5 MiB, etcd's default limit. Then one page takes 750 MiB of the server's memory.
@@ -35,14 +35,14 @@ const MAX_OPS: usize = 128;
 
 /// Reads rows of one prefix.
 #[derive(Clone)]
-pub(crate) struct KeyReader {
+pub(crate) struct EtcdRowReader {
     pub(crate) cluster: EtcdCluster,
     pub(crate) keys: Arc<EtcdKeyCodec>,
     pub(crate) leases: LeaseExpiryReader,
     /// The revision to read at; `None`: the newest.
     at: Option<i64>,
     guess: Arc<Mutex<PageSizeEstimates>>,
-    branches: Arc<Mutex<ScanBranchTracker>>,
+    branches: Arc<Mutex<ScanPrefixTracker>>,
 }
 
 /// Estimates for the size of the next request.
@@ -60,14 +60,14 @@ impl EtcdCluster {
     /// Asks the cluster for its id. The id may have changed since driftless connected, because another cluster may have
     /// taken over the address.
     pub(crate) async fn current_id(&self) -> Result<u64> {
-        KeyReader::new(self)
+        EtcdRowReader::new(self)
             .newest()
             .await
             .map(|(cluster, _)| cluster)
     }
 }
 
-impl KeyReader {
+impl EtcdRowReader {
     pub(crate) fn new(cluster: &EtcdCluster) -> Self {
         let options = cluster.options();
         Self {
@@ -275,8 +275,8 @@ impl KeyReader {
         // Rows of another layout are dropped first, because they need no expiry.
         rows.retain(|row| self.keys.key(&row.key).is_some());
         let mut ends = self.leases.ends(&leases_of(rows.iter())).await?;
-        let gone = |row: &PbKeyValue, ends: &HashMap<i64, LeaseEnd>| {
-            ends.get(&row.lease) == Some(&LeaseEnd::Gone)
+        let gone = |row: &PbKeyValue, ends: &HashMap<i64, LeaseExpiry>| {
+            ends.get(&row.lease) == Some(&LeaseExpiry::Gone)
         };
         let again: Vec<Vec<u8>> = rows
             .iter()
@@ -322,13 +322,13 @@ impl KeyReader {
     pub(crate) fn body(
         &self,
         row: &PbKeyValue,
-        ends: &HashMap<i64, LeaseEnd>,
+        ends: &HashMap<i64, LeaseExpiry>,
         out: &mut Vec<u8>,
     ) -> Result<bool> {
         let (expires, granted) = match ends.get(&row.lease) {
             _ if row.lease == 0 => (None, 0),
-            Some(LeaseEnd::At(at, granted)) => (Some(*at), *granted),
-            Some(LeaseEnd::Gone) | None => (Some(lease::imminent_end()), 0),
+            Some(LeaseExpiry::At(at, granted)) => (Some(*at), *granted),
+            Some(LeaseExpiry::Gone) | None => (Some(lease::imminent_end()), 0),
         };
         body::begin(expires, row.mod_revision, granted, out);
         Ok(self.keys.value(&row.value, out))

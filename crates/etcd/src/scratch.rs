@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
-use driftless_core::endpoint::{ScratchSpace, ScratchStore};
+use driftless_core::endpoint::{ScratchStore, ScratchStoreFactory};
 use driftless_core::model::PipelineId;
 use driftless_core::source::BoxedFuture;
 use etcd_client::{DeleteOptions, GetOptions, Txn, TxnOp};
 use serde_json::Value;
 
-use crate::connect::RecentConnection;
+use crate::connect::RecentEtcdConnection;
 use crate::settings::EtcdSettings;
 use crate::{EtcdCluster, ledger};
 
@@ -22,7 +22,7 @@ const LOGIN: [&str; 6] = [
     "username",
 ];
 
-impl ScratchSpace for EtcdCluster {
+impl ScratchStoreFactory for EtcdCluster {
     fn create<'a>(
         &'a self,
         name: &'a str,
@@ -36,7 +36,7 @@ impl ScratchSpace for EtcdCluster {
             let mut store = ScratchStore::new(Arc::new(EtcdSettings {
                 prefix: Some(format!("/{name}")),
                 options: self.options().clone(),
-                recent: RecentConnection::default(),
+                recent: RecentEtcdConnection::default(),
             }));
             if let Some(standby) = standby.as_object() {
                 store
@@ -80,7 +80,7 @@ impl ScratchSpace for EtcdCluster {
 
     fn remove<'a>(&'a self, name: &'a str) -> BoxedFuture<'a, ()> {
         let prefix = format!("/{name}");
-        let records = ledger::LedgerKeys::new(&PipelineId::new(name));
+        let records = ledger::PipelineRecordKeys::new(&PipelineId::new(name));
         let all_below = || Some(DeleteOptions::new().with_prefix());
         let removal = Txn::new().and_then([
             TxnOp::delete(records.pipeline(), None),

@@ -10,16 +10,16 @@ use std::time::Duration;
 use driftless_core::convert::columns::{ColumnReader, ItemColumns};
 use driftless_core::endpoint::{
     BackendRegistration, EndpointSettings, PipelineOptions, PipelineSide, SinkEndpoint,
-    SourceEndpoint, SourceTraits, settings_of,
+    SourceCharacteristics, SourceEndpoint, settings_of,
 };
 use driftless_core::error::Result;
 use driftless_core::model::{DataLayout, DatasetKind, is_loopback};
 use driftless_core::yaml::ConfigSection;
 use serde_json::Value;
 
-use crate::connect::RecentConnection;
+use crate::connect::RecentEtcdConnection;
 use crate::key_codec::{overlap, span};
-use crate::{EtcdOptions, EtcdRole, body, endpoint};
+use crate::{EtcdOptions, EtcdPipelineSide, body, endpoint};
 
 /// The settings of one side.
 #[derive(Clone, Debug)]
@@ -30,7 +30,7 @@ pub struct EtcdSettings {
     /// All other options, without stream and prefix.
     pub options: EtcdOptions,
     /// The connection with which each opening of this side begins.
-    pub recent: RecentConnection,
+    pub recent: RecentEtcdConnection,
 }
 
 /// The prefix of driftless' own records in a destination. It never holds data.
@@ -58,7 +58,7 @@ pub(crate) fn read(
         (false, true) => Err(keys.wrong(other, format!("needs `{one}` beside it"))),
         _ => Ok(()),
     };
-    let mut options = EtcdOptions::new("", EtcdRole::Source, &peers(&keys, insecure)?, "");
+    let mut options = EtcdOptions::new("", EtcdPipelineSide::Source, &peers(&keys, insecure)?, "");
     options.timing = keys.context.timing;
     let prefix = prefix(&keys, layout, side)?;
     options.layout = layout;
@@ -95,7 +95,7 @@ pub(crate) fn read(
     Ok(Arc::new(EtcdSettings {
         prefix,
         options,
-        recent: RecentConnection::default(),
+        recent: RecentEtcdConnection::default(),
     }))
 }
 
@@ -139,17 +139,17 @@ impl EndpointSettings for EtcdSettings {
         (is_one && !self.is_apart(other)).then_some("keys of one cluster")
     }
 
-    fn traits(&self) -> SourceTraits {
+    fn traits(&self) -> SourceCharacteristics {
         let extent = self
             .prefix
             .iter()
             .map(|prefix| format!("prefix {prefix:?}"))
             .collect();
-        SourceTraits {
+        SourceCharacteristics {
             forgets: true,
             lacks_commit_times: true,
             extent,
-            ..SourceTraits::default()
+            ..SourceCharacteristics::default()
         }
     }
 

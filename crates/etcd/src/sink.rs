@@ -8,9 +8,10 @@
 use std::sync::Arc;
 
 use driftless_core::conditional_sink::{
-    CheckpointStore, ClaimedLane, ConditionalSink, NeighbourPipelines, StoredPipeline, WriteTarget,
+    CheckpointStore, ClaimedLane, ConditionalSink, DestinationKeyspace, NeighbourPipelines,
+    StoredPipelineRecords,
 };
-use driftless_core::control_record::{ControlRecord, ControlStore};
+use driftless_core::control_record::{ControlRecord, ControlRecordStore};
 use driftless_core::convert::ItemSizeLimit;
 use driftless_core::error::{Error, ErrorKind, Result};
 use driftless_core::ledger::LaneTakeover;
@@ -25,40 +26,40 @@ use etcd_client::{Compare, CompareOp, DeleteOptions, GetOptions, Txn, TxnOp};
 use crate::connect::EtcdCluster;
 use crate::key_codec::{EtcdKeyCodec, overlap, span};
 use crate::lease_grants::LeaseGrantCache;
-use crate::lease_repair::RepairedTerm;
+use crate::lease_repair::LeaseRepairRaftTerm;
 use crate::ledger::{
-    EtcdLaneRecord, EtcdLedgerFields, LaneNames, LedgerKeys, SLOTS, {self},
+    EtcdLaneRecord, EtcdLedgerFields, LaneRecordKeys, PipelineRecordKeys, SLOTS, {self},
 };
 use crate::read_rows::ranges;
-use crate::transaction_limits::{MeasuredLimits, limits};
-use crate::writer::EtcdLane;
+use crate::transaction_limits::{MeasuredTransactionLimits, limits};
+use crate::writer::EtcdLaneWriter;
 
 /// The control side of a destination: one prefix of a cluster.
-pub type EtcdSink = ConditionalSink<DestinationPrefix>;
+pub type EtcdSink = ConditionalSink<EtcdDestinationPrefix>;
 
 /// One prefix of a cluster, and what the writers of all its lanes share.
-pub struct DestinationPrefix {
+pub struct EtcdDestinationPrefix {
     pub(crate) cluster: EtcdCluster,
     pub(crate) keys: EtcdKeyCodec,
     pub(crate) grants: LeaseGrantCache,
-    pub(crate) measured: MeasuredLimits,
-    pub(crate) repaired: RepairedTerm,
+    pub(crate) measured: MeasuredTransactionLimits,
+    pub(crate) repaired: LeaseRepairRaftTerm,
 }
 
-impl From<&EtcdCluster> for DestinationPrefix {
+impl From<&EtcdCluster> for EtcdDestinationPrefix {
     fn from(cluster: &EtcdCluster) -> Self {
         let options = cluster.options();
         Self {
             cluster: cluster.clone(),
             keys: EtcdKeyCodec::new(options.layout, options.prefix.as_bytes()),
             grants: LeaseGrantCache::new(cluster),
-            measured: MeasuredLimits::new(options),
-            repaired: RepairedTerm::default(),
+            measured: MeasuredTransactionLimits::new(options),
+            repaired: LeaseRepairRaftTerm::default(),
         }
     }
 }
 
-impl DestinationPrefix {
+impl EtcdDestinationPrefix {
     /// Returns the size of the largest item that the cluster accepts, as far as it is known.
     pub fn largest(&self) -> ItemSizeLimit {
         self.measured.largest.clone()
@@ -93,17 +94,17 @@ impl DestinationPrefix {
     }
 }
 
-impl CheckpointStore for DestinationPrefix {
+impl CheckpointStore for EtcdDestinationPrefix {
     type Own = EtcdLedgerFields;
     type Proof = i64;
-    type Lane = EtcdLane;
+    type Lane = EtcdLaneWriter;
 
-    fn target(&self) -> WriteTarget<'_> {
+    fn target(&self) -> DestinationKeyspace<'_> {
         let options = self.cluster.options();
         let name = &options.prefix;
         let layout = options.layout;
         let pipeline = &options.pipeline;
-        WriteTarget {
+        DestinationKeyspace {
             name,
             noun: "prefix",
             key: "prefix",
@@ -134,9 +135,9 @@ impl CheckpointStore for DestinationPrefix {
     async fn read(
         &self,
         pipeline: &PipelineId,
-    ) -> Result<Option<StoredPipeline<EtcdLedgerFields>>> {
+    ) -> Result<Option<StoredPipelineRecords<EtcdLedgerFields>>> {
         let attempt = format!("read the record of pipeline {pipeline}");
-        let names = LedgerKeys::new(pipeline);
+        let names = PipelineRecordKeys::new(pipeline);
         let lanes = TxnOp::get(names.lanes(), Some(GetOptions::new().with_prefix()));
         let txn = Txn::new().and_then([TxnOp::get(names.pipeline(), None), lanes]);
         let answer = self
@@ -163,7 +164,7 @@ impl CheckpointStore for DestinationPrefix {
             .header()
             .map_or(0, etcd_client::ResponseHeader::revision);
         let options = self.cluster.options();
-        let ours = LedgerKeys::new(pipeline).pipeline();
+        let ours = PipelineRecordKeys::new(pipeline).pipeline();
         let here = span(options.layout, &options.prefix);
         let mut pipelines = Vec::new();
 
@@ -202,10 +203,10 @@ impl CheckpointStore for DestinationPrefix {
         self: &Arc<Self>,
         claim: &LaneClaim,
         takeover: LaneTakeover,
-        known: Option<StoredPipeline<EtcdLedgerFields>>,
+        known: Option<StoredPipelineRecords<EtcdLedgerFields>>,
         alone: Option<i64>,
-    ) -> Result<Option<ClaimedLane<EtcdLane>>> {
-        let lane = LedgerKeys::new(&claim.pipeline).lane(takeover.record.floor, claim.lane);
+    ) -> Result<Option<ClaimedLane<EtcdLaneWriter>>> {
+        let lane = PipelineRecordKeys::new(&claim.pipeline).lane(takeover.record.floor, claim.lane);
         let txn = claim_txn(claim, &takeover, known.as_ref(), alone, &lane)?;
         let Some(answer) = self.cluster.write(&claim.to_string(), txn).await? else {
             return Ok(None);
@@ -217,7 +218,7 @@ impl CheckpointStore for DestinationPrefix {
         Ok(Some(ClaimedLane {
             record,
             positions,
-            lane: EtcdLane::new(self, claim, lane, &found),
+            lane: EtcdLaneWriter::new(self, claim, lane, &found),
         }))
     }
 
@@ -225,12 +226,12 @@ impl CheckpointStore for DestinationPrefix {
         &self,
         pipeline: &PipelineId,
         lane: u16,
-        known: &StoredPipeline<EtcdLedgerFields>,
+        known: &StoredPipelineRecords<EtcdLedgerFields>,
     ) -> Result<()> {
         let Some(found) = known.record.lanes.get(usize::from(lane)) else {
             return Ok(());
         };
-        let names = LedgerKeys::new(pipeline).lane(known.record.floor, lane);
+        let names = PipelineRecordKeys::new(pipeline).lane(known.record.floor, lane);
         let txn = Txn::new()
             .when([Compare::value(
                 names.epoch(),
@@ -254,9 +255,9 @@ impl CheckpointStore for DestinationPrefix {
     async fn forget(
         &self,
         pipeline: &PipelineId,
-        known: &StoredPipeline<EtcdLedgerFields>,
+        known: &StoredPipelineRecords<EtcdLedgerFields>,
     ) -> Result<bool> {
-        let names = LedgerKeys::new(pipeline);
+        let names = PipelineRecordKeys::new(pipeline);
         let lanes = TxnOp::delete(names.lanes(), Some(DeleteOptions::new().with_prefix()));
         let txn = Txn::new()
             .when([Compare::mod_revision(
@@ -285,12 +286,12 @@ impl CheckpointStore for DestinationPrefix {
 fn claim_txn(
     claim: &LaneClaim,
     takeover: &LaneTakeover,
-    known: Option<&StoredPipeline<EtcdLedgerFields>>,
+    known: Option<&StoredPipelineRecords<EtcdLedgerFields>>,
     alone: Option<i64>,
 
-    lane: &LaneNames,
+    lane: &LaneRecordKeys,
 ) -> Result<Txn> {
-    let names = LedgerKeys::new(&claim.pipeline);
+    let names = PipelineRecordKeys::new(&claim.pipeline);
     let mut compares = vec![match known {
         None => Compare::version(names.pipeline(), CompareOp::Equal, 0),
         Some(known) => {
@@ -350,7 +351,7 @@ fn claim_txn(
     Ok(Txn::new().when(compares).and_then(ops))
 }
 
-impl ControlStore for EtcdCluster {
+impl ControlRecordStore for EtcdCluster {
     fn load(&self) -> BoxedFuture<'_, Option<String>> {
         Box::pin(async {
             let key = ledger::control(&self.options().prefix);

@@ -4,26 +4,28 @@ use std::sync::Arc;
 
 use driftless_core::batch_pool::BatchPool;
 use driftless_core::model::Checkpoint;
-use driftless_core::source::{BoxedFuture, ChangeObserver, ChangeStream, Source, TailSpectator};
+use driftless_core::source::{
+    BoxedFuture, ChangeObserver, ChangeStream, ChangeStreamObserver, Source,
+};
 
 use crate::connect::EtcdCluster;
 use crate::position;
-use crate::read_rows::KeyReader;
+use crate::read_rows::EtcdRowReader;
 use crate::stream::{
-    WatchState, {self},
+    SharedWatchState, {self},
 };
 
 /// The control side of a source: one prefix of a cluster.
 pub struct EtcdSource {
-    reader: KeyReader,
-    shared: Arc<WatchState>,
+    reader: EtcdRowReader,
+    shared: Arc<SharedWatchState>,
 }
 
 impl EtcdSource {
     /// Creates the source for the prefix of this cluster. Connects to nothing yet.
     pub fn new(cluster: &EtcdCluster) -> Self {
         Self {
-            reader: KeyReader::new(cluster),
+            reader: EtcdRowReader::new(cluster),
             shared: Arc::default(),
         }
     }
@@ -48,7 +50,7 @@ impl Source for EtcdSource {
     }
 
     fn spectate(&self) -> BoxedFuture<'_, Box<dyn ChangeObserver>> {
-        Box::pin(TailSpectator::open(self))
+        Box::pin(ChangeStreamObserver::open(self))
     }
 
     fn snapshot_position(&self) -> BoxedFuture<'_, Checkpoint> {

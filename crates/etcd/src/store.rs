@@ -14,9 +14,9 @@ use driftless_core::source::BoxedFuture;
 use driftless_core::store::{RowStore, ScanRange, between, bounds};
 
 use crate::connect::EtcdCluster;
-use crate::options::EtcdRole;
+use crate::options::EtcdPipelineSide;
 use crate::range_split::cuts;
-use crate::read_rows::KeyReader;
+use crate::read_rows::EtcdRowReader;
 
 /// LIMIT: the most ranges of a scan, even if the caller asks for more.
 const MAX_RANGES: usize = 1024;
@@ -25,7 +25,7 @@ const SMALLEST_RANGE: u64 = 2_000;
 
 /// Reads the rows under one prefix of a cluster.
 pub struct EtcdStore {
-    reader: KeyReader,
+    reader: EtcdRowReader,
     table: Arc<SourceTable>,
 }
 
@@ -33,7 +33,7 @@ impl EtcdStore {
     /// Creates the store for the prefix of this cluster. Connects to nothing yet.
     pub fn new(cluster: &EtcdCluster) -> Self {
         Self {
-            reader: KeyReader::new(cluster),
+            reader: EtcdRowReader::new(cluster),
             table: Arc::default(),
         }
     }
@@ -110,7 +110,7 @@ impl RowStore for EtcdStore {
     fn begin(&self) -> BoxedFuture<'_, ()> {
         Box::pin(async {
             let options = self.reader.cluster.options();
-            if options.role == EtcdRole::Sink {
+            if options.role == EtcdPipelineSide::Sink {
                 return Ok(());
             }
             let from = self.reader.keys.first(b"");

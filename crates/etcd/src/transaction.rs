@@ -16,7 +16,7 @@ use crate::lease_grants::{ExpiryBucket, bucket};
 
 /// What a commit does with one key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum KeyWrite<'a> {
+enum EtcdKeyWrite<'a> {
     Delete,
     Put(&'a [u8], Option<ExpiryBucket>),
 }
@@ -25,7 +25,7 @@ enum KeyWrite<'a> {
 pub(crate) struct CoalescedKeyChanges<'a> {
     keys: &'a EtcdKeyCodec,
     /// Stored keys, each with what happens to it.
-    rows: Vec<(Vec<u8>, KeyWrite<'a>)>,
+    rows: Vec<(Vec<u8>, EtcdKeyWrite<'a>)>,
     /// Whether the commit clears the destination: it deletes all keys of the layout, except those that it writes.
     pub clears: bool,
     /// The buckets of expiry times for which the rows need a lease.
@@ -69,8 +69,8 @@ impl<'a> CoalescedKeyChanges<'a> {
             }
         }
         let buckets = folded.rows.iter().filter_map(|(_, what)| match what {
-            KeyWrite::Put(_, bucket) => *bucket,
-            KeyWrite::Delete => None,
+            EtcdKeyWrite::Put(_, bucket) => *bucket,
+            EtcdKeyWrite::Delete => None,
         });
         folded.buckets = buckets.collect();
         Ok(folded)
@@ -82,7 +82,7 @@ impl<'a> CoalescedKeyChanges<'a> {
         let puts = self
             .rows
             .iter()
-            .filter(|(_, what)| *what != KeyWrite::Delete)
+            .filter(|(_, what)| *what != EtcdKeyWrite::Delete)
             .count();
         if self.clears {
             2 * puts + 1
@@ -107,7 +107,7 @@ impl<'a> CoalescedKeyChanges<'a> {
         out: &mut Vec<TxnOp>,
     ) -> Result<()> {
         if self.clears {
-            self.rows.retain(|(_, what)| *what != KeyWrite::Delete);
+            self.rows.retain(|(_, what)| *what != EtcdKeyWrite::Delete);
             if !cleared {
                 self.clear_around(out);
             }
@@ -122,8 +122,8 @@ impl<'a> CoalescedKeyChanges<'a> {
                     )),
                 };
             out.push(match what {
-                KeyWrite::Delete => TxnOp::delete(key, None),
-                KeyWrite::Put(value, bucket) => {
+                EtcdKeyWrite::Delete => TxnOp::delete(key, None),
+                EtcdKeyWrite::Put(value, bucket) => {
                     let value = self.keys.stored_value(value);
                     let value = value.ok_or_else(|| {
                         Error::bug("cannot write changes: the value of a put is empty")
@@ -157,9 +157,9 @@ impl<'a> CoalescedKeyChanges<'a> {
     }
 }
 
-fn what<'a>(row: RowChange<'a>, layout: DataLayout, now: UnixMicros) -> Result<KeyWrite<'a>> {
+fn what<'a>(row: RowChange<'a>, layout: DataLayout, now: UnixMicros) -> Result<EtcdKeyWrite<'a>> {
     Ok(match row.op {
-        ChangeOp::Delete | ChangeOp::Clear => KeyWrite::Delete,
+        ChangeOp::Delete | ChangeOp::Clear => EtcdKeyWrite::Delete,
         // An etcd source sends whole rows, and driftless completes the rows of other backends before this.
         ChangeOp::Patch => {
             return Err(Error::bug(
@@ -171,9 +171,9 @@ fn what<'a>(row: RowChange<'a>, layout: DataLayout, now: UnixMicros) -> Result<K
             let unstorable = layout == DataLayout::Cluster && body.value.is_empty();
             let delete = unstorable || body.expired(now);
             if delete {
-                KeyWrite::Delete
+                EtcdKeyWrite::Delete
             } else {
-                KeyWrite::Put(body.value, body.expires.map(bucket))
+                EtcdKeyWrite::Put(body.value, body.expires.map(bucket))
             }
         }
     })

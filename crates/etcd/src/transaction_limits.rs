@@ -18,13 +18,13 @@ use crate::ledger::{
 use crate::options::EtcdOptions;
 
 /// The limits that etcd has by default.
-const ETCD_DEFAULT: TxnSize = TxnSize {
+const ETCD_DEFAULT: TransactionSizeLimit = TransactionSizeLimit {
     ops: 128,
     bytes: 1_572_864,
 };
 /// LIMIT: the largest transaction that driftless sends. A transaction of this size delays the cluster's other requests
 /// by about ten milliseconds. Larger transactions would not make a copy faster.
-const MAX_TXN: TxnSize = TxnSize {
+const MAX_TXN: TransactionSizeLimit = TransactionSizeLimit {
     ops: 2_048,
     bytes: 3 << 20,
 };
@@ -45,15 +45,15 @@ pub(crate) const IN_FLIGHT: usize = 2;
 
 /// How much one transaction may hold.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct TxnSize {
+pub(crate) struct TransactionSizeLimit {
     /// The number of operations.
     pub ops: usize,
     /// The size of the request in bytes.
     pub bytes: usize,
 }
 
-impl TxnSize {
-    /// Returns how many operations fit with [`TxnSize::nest`].
+impl TransactionSizeLimit {
+    /// Returns how many operations fit with [`TransactionSizeLimit::nest`].
     pub(crate) fn nested_ops(self) -> usize {
         (self.ops / 2).pow(2).min(MAX_TXN.ops)
     }
@@ -75,13 +75,13 @@ impl TxnSize {
 
 /// The limits of a cluster, as far as they are known.
 #[derive(Debug, Default)]
-pub(crate) struct MeasuredLimits {
-    max_txn: Mutex<Option<TxnSize>>,
+pub(crate) struct MeasuredTransactionLimits {
+    max_txn: Mutex<Option<TransactionSizeLimit>>,
     /// The size of the largest item that the cluster accepts, without the prefix.
     pub largest: ItemSizeLimit,
 }
 
-impl MeasuredLimits {
+impl MeasuredTransactionLimits {
     /// Starts with the limits that `options` imply. A raw item may have any size, until the cluster refuses one.
     pub(crate) fn new(options: &EtcdOptions) -> Self {
         let limits = Self::default();
@@ -99,7 +99,7 @@ impl MeasuredLimits {
     }
 
     /// Returns the measured limits, or etcd's defaults if they were not measured.
-    pub(crate) fn max_txn(&self) -> TxnSize {
+    pub(crate) fn max_txn(&self) -> TransactionSizeLimit {
         self.max_txn.lock().unwrap_or(ETCD_DEFAULT)
     }
 
@@ -113,7 +113,7 @@ impl MeasuredLimits {
             .max_message
             .unwrap_or(ETCD_DEFAULT.bytes)
             .min(MAX_TXN.bytes);
-        let max_txn = TxnSize {
+        let max_txn = TransactionSizeLimit {
             ops: ops(cluster).await?,
             bytes,
         };
@@ -142,11 +142,11 @@ impl MeasuredLimits {
     /// Lowers the limits after the cluster refused a commit of `txn_size` as too large. This happens if etcd was
     /// restarted with lower limits. If the commit had too many operations (`too_many`), driftless measures the limits
     /// again. Otherwise the byte limit drops to half the size of the commit.
-    pub(crate) fn shrink(&self, too_many: bool, txn_size: TxnSize) {
+    pub(crate) fn shrink(&self, too_many: bool, txn_size: TransactionSizeLimit) {
         let known = self.max_txn();
         *self.max_txn.lock() = match too_many {
             true => None,
-            false => Some(TxnSize {
+            false => Some(TransactionSizeLimit {
                 bytes: known.bytes.min(txn_size.bytes / 2).max(64 << 10),
                 ..known
             }),
@@ -168,7 +168,7 @@ pub(crate) fn stored(layout: DataLayout, key: &[u8], value: &[u8]) -> usize {
 /// Returns how many of the source's changes one commit can take. `prefix`: the length of the prefix. `most_bytes`: the
 /// configured limit for a request.
 pub(crate) fn limits(
-    max_txn: TxnSize,
+    max_txn: TransactionSizeLimit,
     layout: DataLayout,
     prefix: usize,
     most_bytes: Option<usize>,
@@ -244,7 +244,7 @@ mod tests {
         for max_txn in [
             ETCD_DEFAULT,
             MAX_TXN,
-            TxnSize {
+            TransactionSizeLimit {
                 ops: 16,
                 bytes: 300_000,
             },
@@ -267,18 +267,18 @@ mod tests {
 
     #[test]
     fn limits_shrink_after_a_refusal() {
-        let measured = MeasuredLimits::default();
+        let measured = MeasuredTransactionLimits::default();
         assert_eq!(measured.max_txn(), ETCD_DEFAULT);
         measured.shrink(
             false,
-            TxnSize {
+            TransactionSizeLimit {
                 ops: 9,
                 bytes: 1_000_000,
             },
         );
         assert_eq!(
             measured.max_txn(),
-            TxnSize {
+            TransactionSizeLimit {
                 bytes: 500_000,
                 ..ETCD_DEFAULT
             }

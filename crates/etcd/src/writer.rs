@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use driftless_core::conditional_sink::{CommitResponse, LaneCommits};
+use driftless_core::conditional_sink::{CommitResponse, LaneCommitSender};
 use driftless_core::error::{Error, ErrorKind, Result};
 use driftless_core::model::{ChangeOp, Checkpoint, LaneClaim, LaneCommit, PipelineId, shown};
 use driftless_core::timing::wall_clock;
@@ -18,12 +18,12 @@ use crate::errors::{EtcdErrorCause, cause};
 use crate::key_codec::EtcdKeyCodec;
 use crate::lease_repair;
 use crate::ledger::{
-    LaneNames, {self},
+    LaneRecordKeys, {self},
 };
 use crate::read_rows::ranges;
-use crate::sink::DestinationPrefix;
+use crate::sink::EtcdDestinationPrefix;
 use crate::transaction::CoalescedKeyChanges;
-use crate::transaction_limits::{TxnSize, stored};
+use crate::transaction_limits::{TransactionSizeLimit, stored};
 
 /// LIMIT: how many times the writer retries a commit that failed because a lease no longer existed. A new lease lives
 /// for at least a second, so a few retries are enough.
@@ -31,17 +31,17 @@ const LEASE_TRIES: u32 = 3;
 const ATTEMPT: &str = "send a transaction";
 
 /// Sends the commits of one lane, under the epoch of one claim.
-pub struct EtcdLane {
-    prefix: Arc<DestinationPrefix>,
+pub struct EtcdLaneWriter {
+    prefix: Arc<EtcdDestinationPrefix>,
     pipeline: PipelineId,
-    names: LaneNames,
+    names: LaneRecordKeys,
     epoch: u64,
     create_revision: i64,
     /// The background task that repairs leases after an election. Dropping the writer aborts it.
     repair_task: Mutex<JoinSet<()>>,
 }
 
-impl LaneCommits for EtcdLane {
+impl LaneCommitSender for EtcdLaneWriter {
     type Positions = Checkpoint;
 
     fn positions_after(&self, before: &Checkpoint, commit: &LaneCommit) -> Checkpoint {
@@ -69,12 +69,12 @@ impl LaneCommits for EtcdLane {
     }
 }
 
-impl EtcdLane {
+impl EtcdLaneWriter {
     /// Creates the writer of a lane that was just claimed. `found` is its record after the claim.
     pub fn new(
-        prefix: &Arc<DestinationPrefix>,
+        prefix: &Arc<EtcdDestinationPrefix>,
         claim: &LaneClaim,
-        names: LaneNames,
+        names: LaneRecordKeys,
         found: &ledger::EtcdLaneRecord,
     ) -> Self {
         let prefix = Arc::clone(prefix);
@@ -141,7 +141,7 @@ impl EtcdLane {
             Err(error) => Err(self.refused(
                 commit,
                 &error,
-                TxnSize {
+                TransactionSizeLimit {
                     ops: count,
                     bytes: size(commit, &prefix.keys)?,
                 },
@@ -240,7 +240,12 @@ impl EtcdLane {
     }
 
     /// Returns the error for a transaction that the cluster refused. If it was too large, also lowers the limits.
-    fn refused(&self, commit: &LaneCommit, error: &ClientError, txn_size: TxnSize) -> Error {
+    fn refused(
+        &self,
+        commit: &LaneCommit,
+        error: &ClientError,
+        txn_size: TransactionSizeLimit,
+    ) -> Error {
         let translated = self.prefix.cluster.translate_error(ATTEMPT, error);
         match cause(error) {
             cause @ (EtcdErrorCause::TooManyOps | EtcdErrorCause::RequestTooLarge)

@@ -6,7 +6,9 @@
 
 use std::sync::Arc;
 
-use driftless_core::convert::{AuditEventCodec, ConversionResult, RowConverter, UnstorableReason};
+use driftless_core::convert::{
+    AuditEventCodec, RowConversionResult, RowConverter, UnstorableReason,
+};
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{AuditEvent, RowChange, SourceTable, UnixMicros};
 use jiff::Timestamp;
@@ -16,7 +18,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use uuid::Uuid;
 
-/// Begins a line that has an [`EventOrigin`].
+/// Begins a line that has an [`AuditEventMetadata`].
 const ORIGIN: &str = r#"{"driftless":"#;
 /// The UUID namespace for the hashes of lines.
 const LINES: Uuid = Uuid::from_u128(0x7be1_03c4_9a52_4f6d_8c17_d2e0_5b39_a4f8);
@@ -25,7 +27,7 @@ const LONGEST: usize = (64 << 10) - 1;
 
 /// What another backend has stored beside an event's fields.
 #[derive(Serialize, Deserialize)]
-struct EventOrigin {
+struct AuditEventMetadata {
     id: String,
     /// Set only if they do not follow from the fields.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -45,7 +47,7 @@ fn columns(fields: &Map<String, Value>) -> Option<EventColumns> {
 }
 
 /// Returns the origin of a line, and the text of its other fields.
-fn origin(line: &[u8]) -> Option<(EventOrigin, &[u8])> {
+fn origin(line: &[u8]) -> Option<(AuditEventMetadata, &[u8])> {
     let rest = line.strip_prefix(ORIGIN.as_bytes())?;
     let mut values = serde_json::Deserializer::from_slice(rest).into_iter();
     Some((
@@ -103,9 +105,9 @@ pub(crate) fn is_same(one: &[u8], other: &[u8]) -> bool {
 }
 
 #[derive(Default)]
-pub(crate) struct EventLines(Arc<SourceTable>);
+pub(crate) struct LogLineAuditCodec(Arc<SourceTable>);
 
-impl AuditEventCodec for EventLines {
+impl AuditEventCodec for LogLineAuditCodec {
     fn table(&self) -> &Arc<SourceTable> {
         &self.0
     }
@@ -141,7 +143,7 @@ impl AuditEventCodec for EventLines {
         let columns = Some((event.time, event.kind.clone(), event.session.clone()))
             .filter(|own| *own != implied);
         if columns.is_some() || Uuid::new_v5(&LINES, line.as_bytes()) != event.id {
-            let origin = serde_json::json!(EventOrigin {
+            let origin = serde_json::json!(AuditEventMetadata {
                 id: event.id.to_string(),
                 columns
             });
@@ -156,16 +158,16 @@ impl AuditEventCodec for EventLines {
 }
 
 /// Copies lines between two folders unchanged.
-impl RowConverter for EventLines {
+impl RowConverter for LogLineAuditCodec {
     fn translate(
         &self,
         row: RowChange<'_>,
         _: UnixMicros,
         _: &mut Vec<u8>,
-    ) -> Result<ConversionResult> {
+    ) -> Result<RowConversionResult> {
         Ok(self
             .left_out(row)?
-            .map_or(ConversionResult::AsIs, ConversionResult::LeaveOut))
+            .map_or(RowConversionResult::AsIs, RowConversionResult::LeaveOut))
     }
 
     fn fill(&self, _: RowChange<'_>, _: RowChange<'_>, _: &mut Vec<u8>) -> Result<bool> {
@@ -202,7 +204,7 @@ mod tests {
     fn an_event_is_the_same_after_a_round_trip() {
         let own = event(LINE.as_bytes()).unwrap();
         assert_eq!(
-            EventLines::default().encode(&own).unwrap().1,
+            LogLineAuditCodec::default().encode(&own).unwrap().1,
             LINE.as_bytes()
         );
         for other in [
@@ -224,7 +226,7 @@ mod tests {
                 ..own
             },
         ] {
-            let (key, line) = EventLines::default().encode(&other).unwrap();
+            let (key, line) = LogLineAuditCodec::default().encode(&other).unwrap();
             assert!(
                 event(&line).unwrap().is_same(&other)
                     && key == id(&line).as_bytes()

@@ -6,18 +6,18 @@ use std::sync::Arc;
 use driftless_core::endpoint::{
     BackendInspector, PipelineOptions, PipelineSide, SinkEndpoint, SourceEndpoint,
 };
-use driftless_core::model::{CheckFinding, UncomparedData};
+use driftless_core::model::{CheckFinding, UnverifiedData};
 use driftless_core::source::BoxedFuture;
 
 use crate::log_folder::{self, LogFileListing, blocking, end_of_lines};
 use crate::settings::LogFolderOptions;
-use crate::sink::LogSink;
-use crate::source::LogSource;
-use crate::store::LogStore;
+use crate::sink::AuditLogFileSink;
+use crate::source::AuditLogFileSource;
+use crate::store::AuditLogFileStore;
 
 pub(crate) fn source(options: &LogFolderOptions, pipeline: &PipelineOptions<'_>) -> SourceEndpoint {
-    let store = LogStore::new(&options.path, PipelineSide::Source, &pipeline.state_dir);
-    let source = LogSource {
+    let store = AuditLogFileStore::new(&options.path, PipelineSide::Source, &pipeline.state_dir);
+    let source = AuditLogFileSource {
         store: store.clone(),
         pause: options.timing.periods.tick / 4,
     };
@@ -28,8 +28,8 @@ pub(crate) fn source(options: &LogFolderOptions, pipeline: &PipelineOptions<'_>)
 }
 
 pub(crate) fn sink(options: &LogFolderOptions, pipeline: &PipelineOptions<'_>) -> SinkEndpoint {
-    let store = LogStore::new(&options.path, PipelineSide::Sink, &pipeline.state_dir);
-    let sink = LogSink {
+    let store = AuditLogFileStore::new(&options.path, PipelineSide::Sink, &pipeline.state_dir);
+    let sink = AuditLogFileSink {
         store: store.clone(),
         subfolder: if options.is_in_data_dir {
             "driftless/"
@@ -80,7 +80,7 @@ impl BackendInspector for LogFolderInspector {
         })
     }
 
-    fn unseen(&self, _: bool) -> BoxedFuture<'_, Vec<UncomparedData>> {
+    fn unseen(&self, _: bool) -> BoxedFuture<'_, Vec<UnverifiedData>> {
         let root = self.0.clone();
         blocking(move || {
             let LogFileListing { files, skipped } = log_folder::list(&root)?;
@@ -89,7 +89,7 @@ impl BackendInspector for LogFolderInspector {
                     "{} compressed, renamed or linked files are not copied, such as {first:?}",
                     skipped.len()
                 );
-                UncomparedData::new(
+                UnverifiedData::new(
                     what,
                     "make each a plain file with a name such as 2026-04-01.00:00:00.log",
                 )
@@ -100,7 +100,7 @@ impl BackendInspector for LogFolderInspector {
                         "the last line of {:?} has no end yet, and is not copied",
                         file.name
                     );
-                    all.push(UncomparedData::new(
+                    all.push(UnverifiedData::new(
                         what,
                         "if its server has stopped, append a line break",
                     ));

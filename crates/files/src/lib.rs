@@ -40,6 +40,6 @@ pub const REGISTRATION: BackendRegistration = BackendRegistration {
             "cannot read a cluster's state: log files hold only audit events",
         ))
     },
-    raw: Some(|_| Arc::new(audit::EventLines::default())),
-    events: Some(|| Ok(Arc::new(audit::EventLines::default()))),
+    raw: Some(|_| Arc::new(audit::LogLineAuditCodec::default())),
+    events: Some(|| Ok(Arc::new(audit::LogLineAuditCodec::default()))),
 };

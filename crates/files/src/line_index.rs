@@ -11,7 +11,7 @@ use rusqlite::{Connection, OptionalExtension as _};
 use tempfile::NamedTempFile;
 
 use crate::audit;
-use crate::log_folder::{LogFile, failed, fingerprint};
+use crate::log_folder::{AuditLogFile, failed, fingerprint};
 
 pub(crate) struct LogLineIndex {
     root: PathBuf,
@@ -21,12 +21,12 @@ pub(crate) struct LogLineIndex {
 
 struct BuiltLineIndex {
     database: Connection,
-    files: HashMap<String, IndexedOffset>,
+    files: HashMap<String, IndexedFileOffset>,
 }
 
 /// How far the index has a file.
 #[derive(Clone, Copy)]
-struct IndexedOffset {
+struct IndexedFileOffset {
     number: u32,
     offset: u64,
     fingerprint: u64,
@@ -50,7 +50,7 @@ impl LogLineIndex {
     /// Returns the last line with each of `ids`. Searches at least those of `files` from the day `since` on.
     pub(crate) fn find(
         &mut self,
-        files: &[LogFile],
+        files: &[AuditLogFile],
         since: Date,
         ids: &[&[u8]],
     ) -> Result<Vec<Option<Vec<u8>>>> {
@@ -105,7 +105,7 @@ impl BuiltLineIndex {
     }
 
     /// Whether the indexed files have only grown. Opens only those from the day `since` on.
-    fn fits(&self, root: &Path, files: &[LogFile], since: Date) -> Result<bool> {
+    fn fits(&self, root: &Path, files: &[AuditLogFile], since: Date) -> Result<bool> {
         let mut fitting = 0;
         for file in files {
             if let Some(known) = self
@@ -122,7 +122,7 @@ impl BuiltLineIndex {
         Ok(fitting == self.files.len())
     }
 
-    fn extend(&mut self, root: &Path, file: &LogFile) -> Result<()> {
+    fn extend(&mut self, root: &Path, file: &AuditLogFile) -> Result<()> {
         let known = self
             .files
             .get(&file.name)
@@ -145,7 +145,7 @@ impl BuiltLineIndex {
                 }
                 offset = lines.offset;
             }
-            io::Result::Ok(Ok(IndexedOffset {
+            io::Result::Ok(Ok(IndexedFileOffset {
                 number,
                 offset,
                 fingerprint: fingerprint(opened, offset)?,

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::time::UNIX_EPOCH;
 
 use driftless_core::error::{Error, Result};
-use driftless_core::folder_entry::FolderEntry;
+use driftless_core::folder_entry::SymlinkSafePath;
 use driftless_core::source::BoxedFuture;
 use driftless_core::timing::wall_clock;
 use jiff::civil::{Date, DateTime};
@@ -28,7 +28,7 @@ const FINGERPRINTED: u64 = 1 << 10;
 const SKEW: i64 = 600_000_000;
 
 /// A file that Teleport searches, as it was listed.
-pub(crate) struct LogFile {
+pub(crate) struct AuditLogFile {
     /// Its path below the folder.
     pub(crate) name: String,
     /// Names the files that one writer fills, one day after the other.
@@ -44,7 +44,7 @@ pub(crate) struct LogFile {
 #[derive(Default)]
 pub(crate) struct LogFileListing {
     /// Sorted by series and day.
-    pub(crate) files: Vec<LogFile>,
+    pub(crate) files: Vec<AuditLogFile>,
     /// Compressed and renamed log files, and links.
     pub(crate) skipped: Vec<String>,
 }
@@ -112,7 +112,7 @@ pub(crate) fn list(root: &Path) -> Result<LogFileListing> {
                         .unwrap_or_default();
                     let size = metadata.len();
                     let modified = modified.as_micros() as u64;
-                    found.files.push(LogFile {
+                    found.files.push(AuditLogFile {
                         name,
                         series,
                         day: at.date(),
@@ -140,7 +140,7 @@ pub(crate) fn list(root: &Path) -> Result<LogFileListing> {
     Ok(found)
 }
 
-impl LogFile {
+impl AuditLogFile {
     /// Opens the file for `read`. Fails with a transient error if the file is rewritten meanwhile, because the result
     /// could mix both versions.
     pub(crate) fn read<T>(
@@ -148,7 +148,8 @@ impl LogFile {
         root: &Path,
         read: impl FnOnce(&File) -> io::Result<T>,
     ) -> Result<T> {
-        let file = FolderEntry::find(root, &self.name).and_then(|entry| entry.open(OFlags::RDONLY));
+        let file =
+            SymlinkSafePath::find(root, &self.name).and_then(|entry| entry.open(OFlags::RDONLY));
         let read_one_version = |file| {
             let before = fingerprint(&file, self.size)?;
             let result = read(&file)?;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use driftless_core::endpoint::{
     BackendRegistration, EndpointSettings, PipelineOptions, PipelineSide, SinkEndpoint,
-    SourceEndpoint, SourceTraits, settings_of,
+    SourceCharacteristics, SourceEndpoint, settings_of,
 };
 use driftless_core::error::Result;
 use driftless_core::model::{DataLayout, DatasetKind, EventRetention};
@@ -113,11 +113,11 @@ impl EndpointSettings for LogFolderOptions {
             .then_some("log")
     }
 
-    fn traits(&self) -> SourceTraits {
-        SourceTraits {
+    fn traits(&self) -> SourceCharacteristics {
+        SourceCharacteristics {
             lacks_commit_times: true,
             hides_deletes: true,
-            ..SourceTraits::default()
+            ..SourceCharacteristics::default()
         }
     }
 

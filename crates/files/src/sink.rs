@@ -10,11 +10,13 @@ use std::io::{self, Read as _, Write as _};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use driftless_core::control_record::ControlStore;
+use driftless_core::control_record::ControlRecordStore;
 use driftless_core::error::{Error, ErrorKind, Result};
 use driftless_core::failpoint;
-use driftless_core::folder_entry::FolderEntry;
-use driftless_core::ledger::{CommitState, LaneTakeover, refuse_if_claimed, refuse_neighbours};
+use driftless_core::folder_entry::SymlinkSafePath;
+use driftless_core::ledger::{
+    CommitSequenceState, LaneTakeover, refuse_if_claimed, refuse_neighbours,
+};
 use driftless_core::model::{
     ChangeOp, ChangeSelection, CheckFinding, LaneClaim, LaneCommit, LaneRecord, PipelineId,
     PipelineRecord, SourceTable, versioned_document,
@@ -26,7 +28,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::audit;
 use crate::log_folder::{OWN, blocking, end_of_lines, failed};
-use crate::store::LogStore;
+use crate::store::AuditLogFileStore;
 
 // Plain files, because Teleport's search fails if it cannot open a subfolder.
 const RECORDS: &str = ".driftless.json";
@@ -41,12 +43,12 @@ const LIMITS: CommitLimits = CommitLimits {
 };
 
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
-struct LogFolderRecords {
+struct LogFolderPipelineRecords {
     control: Option<String>,
     pipelines: BTreeMap<String, (PipelineRecord, Vec<LaneRecord>)>,
 }
 
-impl LogFolderRecords {
+impl LogFolderPipelineRecords {
     fn pipeline(&self, name: &PipelineId) -> Option<PipelineRecord> {
         self.pipelines
             .get(name.as_str())
@@ -85,8 +87,8 @@ impl LogFolderRecords {
 }
 
 #[derive(Clone)]
-pub(crate) struct LogSink {
-    pub(crate) store: LogStore,
+pub(crate) struct AuditLogFileSink {
+    pub(crate) store: AuditLogFileStore,
     /// The subfolder for new files, with its slash; empty for the folder itself.
     pub(crate) subfolder: &'static str,
     /// How long another process may hold the lock.
@@ -95,10 +97,10 @@ pub(crate) struct LogSink {
     pub(crate) was_locked: Arc<OnceLock<()>>,
 }
 
-impl LogSink {
+impl AuditLogFileSink {
     /// Opens or creates a file.
-    fn open(&self, name: &str) -> io::Result<(FolderEntry, File)> {
-        let entry = FolderEntry::make(&self.store.root, name)?;
+    fn open(&self, name: &str) -> io::Result<(SymlinkSafePath, File)> {
+        let entry = SymlinkSafePath::make(&self.store.root, name)?;
         let flags = OFlags::RDWR | OFlags::APPEND;
         let file = entry.create(flags).or_else(|error| {
             if error.kind() == io::ErrorKind::AlreadyExists {
@@ -110,18 +112,18 @@ impl LogSink {
         Ok((entry, file))
     }
 
-    fn records(&self) -> Result<LogFolderRecords> {
+    fn records(&self) -> Result<LogFolderPipelineRecords> {
         let mut bytes = Vec::new();
         let path = self.store.root.join(RECORDS);
-        match FolderEntry::find(&self.store.root, RECORDS)
+        match SymlinkSafePath::find(&self.store.root, RECORDS)
             .and_then(|entry| entry.open(OFlags::RDONLY)?.read_to_end(&mut bytes))
         {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                return Ok(LogFolderRecords::default());
+                return Ok(LogFolderPipelineRecords::default());
             }
             read => read.map_err(failed("read", &path))?,
         };
-        let is_whole = |all: &LogFolderRecords| {
+        let is_whole = |all: &LogFolderPipelineRecords| {
             all.pipelines
                 .values()
                 .all(|(one, lanes)| lanes.len() == usize::from(one.scope.lanes))
@@ -134,7 +136,7 @@ impl LogSink {
         records.map_err(|error| error.during(format!("read {}", path.display())))
     }
 
-    fn read(&self) -> BoxedFuture<'static, LogFolderRecords> {
+    fn read(&self) -> BoxedFuture<'static, LogFolderPipelineRecords> {
         let sink = self.clone();
         blocking(move || sink.records())
     }
@@ -166,7 +168,7 @@ impl LogSink {
     /// Lets `edit` change the records under the lock. Creates the folder if it is missing.
     fn edit<T: Send + 'static>(
         &self,
-        edit: impl FnOnce(&mut LogFolderRecords) -> Result<T> + Send + 'static,
+        edit: impl FnOnce(&mut LogFolderPipelineRecords) -> Result<T> + Send + 'static,
     ) -> BoxedFuture<'static, T> {
         let sink = self.clone();
         blocking(move || {
@@ -177,12 +179,12 @@ impl LogSink {
             let mut records = before.clone();
             let result = edit(&mut records)?;
             let write = || {
-                let next = FolderEntry::find(root, NEXT_RECORDS)?;
+                let next = SymlinkSafePath::find(root, NEXT_RECORDS)?;
                 drop(next.remove());
                 let mut file = next.create(OFlags::WRONLY)?;
                 file.write_all(versioned_document::encode(&records).as_bytes())
                     .and_then(|()| file.sync_data())?;
-                next.replace(&FolderEntry::find(root, RECORDS)?)
+                next.replace(&SymlinkSafePath::find(root, RECORDS)?)
             };
             if records == before {
                 Ok(result)
@@ -247,7 +249,7 @@ impl LogSink {
     }
 }
 
-impl Sink for LogSink {
+impl Sink for AuditLogFileSink {
     fn limits(&self) -> CommitLimits {
         LIMITS
     }
@@ -267,7 +269,7 @@ impl Sink for LogSink {
             records
                 .pipelines
                 .insert(claim.pipeline.to_string(), (record.clone(), record.lanes));
-            let writer = LogWriter {
+            let writer = AuditLogFileWriter {
                 sink,
                 pipeline: claim.pipeline,
                 lane: claim.lane,
@@ -328,8 +330,8 @@ impl Sink for LogSink {
     }
 }
 
-struct LogWriter {
-    sink: LogSink,
+struct AuditLogFileWriter {
+    sink: AuditLogFileSink,
     pipeline: PipelineId,
     lane: u16,
     epoch: u64,
@@ -337,7 +339,7 @@ struct LogWriter {
     highest_sent: u64,
 }
 
-impl SinkWriter for LogWriter {
+impl SinkWriter for AuditLogFileWriter {
     fn stage<'a>(&'a mut self, _: &'a Arc<ChangeSelection>) -> BoxedFuture<'a, ()> {
         Box::pin(async {
             Err(Error::bug(
@@ -355,7 +357,9 @@ impl SinkWriter for LogWriter {
         let highest_sent = self.highest_sent;
         self.sink.edit(move |records| {
             let lane = records.lane(&pipeline, lane, epoch)?;
-            if CommitState::of(lane.number, commit.number, highest_sent)? == CommitState::Next {
+            if CommitSequenceState::of(lane.number, commit.number, highest_sent)?
+                == CommitSequenceState::Next
+            {
                 sink.append(&commit.changes)?;
                 lane.number = commit.number;
                 lane.checkpoint = commit.checkpoint_after(&lane.checkpoint);
@@ -365,7 +369,7 @@ impl SinkWriter for LogWriter {
     }
 }
 
-impl ControlStore for LogSink {
+impl ControlRecordStore for AuditLogFileSink {
     fn load(&self) -> BoxedFuture<'_, Option<String>> {
         Box::pin(async { Ok(self.read().await?.control) })
     }

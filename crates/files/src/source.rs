@@ -9,11 +9,11 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
-use driftless_core::background_stream::TaskTail;
+use driftless_core::background_stream::BackgroundChangeStream;
 use driftless_core::batch_pool::BatchPool;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{
-    ChangeBatch, ChangeOp, Checkpoint, PartitionId, Position, PositionStepping,
+    ChangeBatch, ChangeOp, Checkpoint, PartitionId, Position, PositionDerivation,
 };
 use driftless_core::source::{BoxedFuture, ChangeStream, Source};
 use driftless_core::timing::wall_clock;
@@ -21,8 +21,8 @@ use jiff::civil::Date;
 use tokio::sync::mpsc::Sender;
 
 use crate::audit;
-use crate::log_folder::{self, LogFile, blocking, end_of_lines, fingerprint};
-use crate::store::LogStore;
+use crate::log_folder::{self, AuditLogFile, blocking, end_of_lines, fingerprint};
+use crate::store::AuditLogFileStore;
 
 /// A point between two lines of a series.
 #[derive(Clone, Copy)]
@@ -37,7 +37,7 @@ struct LogFilePosition {
 }
 
 impl LogFilePosition {
-    fn new(series: &[LogFile], day: Date, file: &File, offset: u64) -> io::Result<Self> {
+    fn new(series: &[AuditLogFile], day: Date, file: &File, offset: u64) -> io::Result<Self> {
         let closed = || series.iter().take_while(|file| file.day < day);
         let modified = closed().map(|file| file.modified).max().unwrap_or_default();
         let earlier = closed().map(|file| file.size).sum();
@@ -78,8 +78,8 @@ impl LogFilePosition {
 }
 
 #[derive(Clone)]
-pub(crate) struct LogSource {
-    pub(crate) store: LogStore,
+pub(crate) struct AuditLogFileSource {
+    pub(crate) store: AuditLogFileStore,
     /// The pause between two looks at a quiet log.
     pub(crate) pause: Duration,
 }
@@ -89,17 +89,17 @@ fn partition(series: &str) -> PartitionId {
     PartitionId::new(format!("log/{series}"))
 }
 
-fn each_series(files: &[LogFile]) -> impl Iterator<Item = (PartitionId, &[LogFile])> {
+fn each_series(files: &[AuditLogFile]) -> impl Iterator<Item = (PartitionId, &[AuditLogFile])> {
     files
         .chunk_by(|one, next| one.series == next.series)
         .map(|series| (partition(&series[0].series), series))
 }
 
-impl Source for LogSource {
+impl Source for AuditLogFileSource {
     fn head(&self) -> BoxedFuture<'_, Checkpoint> {
         let root = self.store.root.clone();
         blocking(move || {
-            let end = |(partition, series): (_, &[LogFile])| {
+            let end = |(partition, series): (_, &[AuditLogFile])| {
                 let last = &series[series.len() - 1];
                 let end = last.read(&root, |file| {
                     LogFilePosition::new(series, last.day, file, end_of_lines(file, last.size)?)
@@ -148,13 +148,13 @@ impl Source for LogSource {
                     drop(out.send(Err(error)).await);
                 }
             };
-            Ok(Box::new(TaskTail::start(follow, || {})) as Box<dyn ChangeStream>)
+            Ok(Box::new(BackgroundChangeStream::start(follow, || {})) as Box<dyn ChangeStream>)
         })
     }
 }
 
 struct LogFileFollower {
-    source: LogSource,
+    source: AuditLogFileSource,
     /// How far each series was read. Unlike `sent`, this takes removed files into account.
     read: HashMap<PartitionId, LogFilePosition>,
     sent: Checkpoint,
@@ -176,7 +176,7 @@ impl LogFileFollower {
                 batch.begin(
                     &partition,
                     self.sent.get(&partition).clone(),
-                    PositionStepping::Ordinal,
+                    PositionDerivation::Ordinal,
                 );
                 (batch, self) =
                     blocking(move || Ok((self.fill(&series, batch, fill_bytes)?, self))).await?;
@@ -200,7 +200,7 @@ impl LogFileFollower {
     }
 
     /// Lists the files, and proves that each series goes on where it was left.
-    fn list(&mut self) -> Result<Vec<LogFile>> {
+    fn list(&mut self) -> Result<Vec<AuditLogFile>> {
         let root = &self.source.store.root;
         let files = log_folder::list(root)?.files;
         if files.iter().all(|file| file.size == 0)
@@ -243,7 +243,7 @@ impl LogFileFollower {
 
     fn fill(
         &mut self,
-        series: &[LogFile],
+        series: &[AuditLogFile],
         mut batch: ChangeBatch,
         fill_bytes: usize,
     ) -> Result<ChangeBatch> {
@@ -308,8 +308,8 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let root = folder.path();
         let path = folder.path().join("2026-04-01.00:00:00.log");
-        let source = LogSource {
-            store: LogStore::new(root, PipelineSide::Source, root),
+        let source = AuditLogFileSource {
+            store: AuditLogFileStore::new(root, PipelineSide::Source, root),
             pause: Duration::ZERO,
         };
         let mut follower = LogFileFollower {
@@ -324,7 +324,7 @@ mod tests {
             batch.begin(
                 &partition(&files[0].series),
                 Position::Start,
-                PositionStepping::Ordinal,
+                PositionDerivation::Ordinal,
             );
             follower
                 .fill(&files, batch, usize::MAX)

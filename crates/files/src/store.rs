@@ -6,7 +6,7 @@ use std::sync::Arc;
 use driftless_core::endpoint::PipelineSide;
 use driftless_core::error::Result;
 use driftless_core::model::{
-    ChangeBatch, ChangeOp, Position, PositionStepping, SourceTable, versioned_document,
+    ChangeBatch, ChangeOp, Position, PositionDerivation, SourceTable, versioned_document,
 };
 use driftless_core::source::BoxedFuture;
 use driftless_core::store::{RowStore, ScanRange};
@@ -15,17 +15,17 @@ use parking_lot::Mutex;
 
 use crate::audit;
 use crate::line_index::LogLineIndex;
-use crate::log_folder::{self, LogFile, blocking, failed};
+use crate::log_folder::{self, AuditLogFile, blocking, failed};
 
 #[derive(Clone)]
-pub(crate) struct LogStore {
+pub(crate) struct AuditLogFileStore {
     pub(crate) root: PathBuf,
     pub(crate) table: Arc<SourceTable>,
     side: PipelineSide,
     index: Arc<Mutex<LogLineIndex>>,
 }
 
-impl LogStore {
+impl AuditLogFileStore {
     pub(crate) fn new(root: &Path, side: PipelineSide, state_dir: &Path) -> Self {
         Self {
             root: root.to_owned(),
@@ -36,7 +36,7 @@ impl LogStore {
     }
 
     /// Lists the files; `None` for a destination that does not exist yet.
-    fn files(&self) -> Result<Option<Vec<LogFile>>> {
+    fn files(&self) -> Result<Option<Vec<AuditLogFile>>> {
         if self.side == PipelineSide::Sink
             && !self.root.try_exists().map_err(failed("open", &self.root))?
         {
@@ -65,7 +65,7 @@ impl LogStore {
         let mut files = self.files()?.unwrap_or_default();
         let table = batch.table(&self.table);
         files.sort_unstable_by(|one, other| one.name.cmp(&other.name));
-        batch.steps = PositionStepping::Cursor;
+        batch.steps = PositionDerivation::Cursor;
         for file in files.iter().filter(|file| *file.name >= *name) {
             let last = file.read(&self.root, |opened| {
                 let mut lines = file.lines(opened, if file.name == name { offset } else { 0 })?;
@@ -93,7 +93,7 @@ impl LogStore {
     }
 }
 
-impl RowStore for LogStore {
+impl RowStore for AuditLogFileStore {
     fn tables(&self) -> BoxedFuture<'_, Vec<Arc<SourceTable>>> {
         let store = self.clone();
         blocking(move || Ok(Vec::from_iter(store.files()?.map(|_| store.table))))

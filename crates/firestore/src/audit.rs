@@ -4,13 +4,15 @@
 
 use std::sync::Arc;
 
-use driftless_core::convert::{AuditEventCodec, ConversionResult, RowConverter, UnstorableReason};
+use driftless_core::convert::{
+    AuditEventCodec, RowConversionResult, RowConverter, UnstorableReason,
+};
 use driftless_core::error::Result;
 use driftless_core::model::{AuditEvent, RowChange, SourceTable, UnixMicros};
 use uuid::Uuid;
 
 use crate::api::value::ValueType::{IntegerValue, StringValue};
-use crate::body::{CREATED, DocumentFields, KIND, LARGEST, SECOND};
+use crate::body::{CREATED, FirestoreDocumentFields, KIND, LARGEST, SECOND};
 use crate::convert::no_patches;
 
 /// For an event outside a session, Teleport stores a random UUID here, and driftless the event's id.
@@ -21,9 +23,9 @@ const FIELDS: &str = "fields";
 const ORIGIN: &str = "driftlessOrigin";
 
 #[derive(Default)]
-pub(crate) struct EventDocuments(Arc<SourceTable>);
+pub(crate) struct FirestoreAuditCodec(Arc<SourceTable>);
 
-impl AuditEventCodec for EventDocuments {
+impl AuditEventCodec for FirestoreAuditCodec {
     fn table(&self) -> &Arc<SourceTable> {
         &self.0
     }
@@ -34,12 +36,12 @@ impl AuditEventCodec for EventDocuments {
     }
 
     fn has_kind(&self, row: RowChange<'_>, kinds: &[&str]) -> bool {
-        DocumentFields::decode(row.body)
+        FirestoreDocumentFields::decode(row.body)
             .is_ok_and(|stored| stored.text(KIND).is_some_and(|kind| kinds.contains(&kind)))
     }
 
     fn decode(&self, row: RowChange<'_>) -> Option<AuditEvent> {
-        let stored = DocumentFields::decode(row.body).ok()?;
+        let stored = FirestoreDocumentFields::decode(row.body).ok()?;
         let text = stored.text(FIELDS)?;
         let created = stored.integer(CREATED)?.checked_mul(SECOND)?;
         let fields = serde_json::from_str(text).ok()?;
@@ -87,7 +89,7 @@ impl AuditEventCodec for EventDocuments {
             .get("ei")
             .and_then(serde_json::Value::as_i64)
             .filter(|index| *index != 0);
-        let body = DocumentFields::default()
+        let body = FirestoreDocumentFields::default()
             .with(
                 SESSION,
                 StringValue(event.session.as_ref().unwrap_or(&id).clone()),
@@ -115,14 +117,14 @@ impl AuditEventCodec for EventDocuments {
 }
 
 /// Copies events between two collections unchanged.
-impl RowConverter for EventDocuments {
+impl RowConverter for FirestoreAuditCodec {
     fn translate(
         &self,
         _: RowChange<'_>,
         _: UnixMicros,
         _: &mut Vec<u8>,
-    ) -> Result<ConversionResult> {
-        Ok(ConversionResult::AsIs)
+    ) -> Result<RowConversionResult> {
+        Ok(RowConversionResult::AsIs)
     }
 
     fn fill(&self, _: RowChange<'_>, _: RowChange<'_>, _: &mut Vec<u8>) -> Result<bool> {

@@ -32,9 +32,9 @@ pub(crate) const LARGEST: usize = (1 << 20) - (4 << 10);
 
 /// The fields of a document. They have no `Debug`, because they hold private keys.
 #[derive(Clone, Default, PartialEq)]
-pub(crate) struct DocumentFields(pub(crate) BTreeMap<String, Value>);
+pub(crate) struct FirestoreDocumentFields(pub(crate) BTreeMap<String, Value>);
 
-impl DocumentFields {
+impl FirestoreDocumentFields {
     pub(crate) fn decode(body: &[u8]) -> Result<Self> {
         let map = MapValue::decode(body)
             .map_err(|_| Error::corrupt("cannot read a row of Firestore: it is damaged"))?;
@@ -91,12 +91,12 @@ impl DocumentFields {
 
 /// The documents of a collection that belong to a side. One collection may hold both (teleport#4142).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum CollectionContents {
+pub(crate) enum CollectionDocumentKind {
     State,
     Events,
 }
 
-impl CollectionContents {
+impl CollectionDocumentKind {
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::State => "state",
@@ -114,7 +114,7 @@ impl CollectionContents {
         }
     }
 
-    /// The inverse of [`CollectionContents::id`].
+    /// The inverse of [`CollectionDocumentKind::id`].
     pub(crate) fn key(self, id: &str) -> Option<Vec<u8>> {
         match self {
             Self::State => BASE64_URL_SAFE.decode(id).ok(),
@@ -125,7 +125,7 @@ impl CollectionContents {
     /// Returns the key and the body of a document; `None` if it is something else.
     pub(crate) fn row(self, document: Document) -> Option<(Vec<u8>, Vec<u8>)> {
         let key = self.key(id_of(&document.name))?;
-        let mut fields = DocumentFields(document.fields);
+        let mut fields = FirestoreDocumentFields(document.fields);
         if self == Self::Events {
             return fields.text(KIND).is_some().then(|| (key, fields.encode()));
         }
@@ -147,8 +147,8 @@ impl CollectionContents {
     }
 
     /// Returns the fields of the document that stores a row.
-    pub(crate) fn fields(self, key: &[u8], body: &[u8]) -> Result<DocumentFields> {
-        let fields = DocumentFields::decode(body)?;
+    pub(crate) fn fields(self, key: &[u8], body: &[u8]) -> Result<FirestoreDocumentFields> {
+        let fields = FirestoreDocumentFields::decode(body)?;
         Ok(if self == Self::State {
             fields.with(KEY, BytesValue(key.to_vec()))
         } else {

@@ -19,7 +19,7 @@ use crate::api::firestore_client::FirestoreClient;
 use crate::api::precondition::ConditionType;
 use crate::api::structured_aggregation_query::{Aggregation, aggregation};
 use crate::api::{self, Document, Write};
-use crate::body::{DocumentFields, micros, timestamp};
+use crate::body::{FirestoreDocumentFields, micros, timestamp};
 use crate::query::FirestoreQuery;
 use crate::settings::{FirestoreOptions, RECORDS};
 
@@ -31,7 +31,7 @@ const READ: &str = "read documents";
 
 /// A collection. Clones share one connection, which is opened at the first call.
 #[derive(Clone)]
-pub(crate) struct CollectionClient(Arc<(FirestoreOptions, OnceCell<FirestoreConnection>)>);
+pub(crate) struct FirestoreCollectionClient(Arc<(FirestoreOptions, OnceCell<FirestoreConnection>)>);
 
 struct FirestoreConnection {
     channel: Channel,
@@ -39,7 +39,7 @@ struct FirestoreConnection {
     credentials: Option<AccessTokenCredentials>,
 }
 
-impl CollectionClient {
+impl FirestoreCollectionClient {
     pub(crate) fn new(options: &FirestoreOptions) -> Self {
         Self(Arc::new((options.clone(), OnceCell::new())))
     }
@@ -139,7 +139,7 @@ impl CollectionClient {
         &self,
         query: FirestoreQuery,
         at: Option<UnixMicros>,
-    ) -> Result<DocumentStream> {
+    ) -> Result<QueryDocumentStream> {
         let request = api::RunQueryRequest {
             parent: self.root(),
             query_type: Some(api::run_query_request::QueryType::StructuredQuery(query.0)),
@@ -153,7 +153,7 @@ impl CollectionClient {
                 api.run_query(request).await
             })
             .await?;
-        Ok(DocumentStream {
+        Ok(QueryDocumentStream {
             client: self.clone(),
             answers,
             read_time: None,
@@ -186,10 +186,9 @@ impl CollectionClient {
             })
             .await?;
         while let Some(answer) = self.answer(READ, answers.message()).await? {
-            if let Some(count) = answer
-                .result
-                .and_then(|result| DocumentFields(result.aggregate_fields).integer("count"))
-            {
+            if let Some(count) = answer.result.and_then(|result| {
+                FirestoreDocumentFields(result.aggregate_fields).integer("count")
+            }) {
                 return Ok(count);
             }
         }
@@ -403,14 +402,14 @@ fn find_credentials(file: Option<&Path>) -> Result<AccessTokenCredentials> {
 }
 
 /// The answer to a query, as it arrives.
-pub(crate) struct DocumentStream {
-    client: CollectionClient,
+pub(crate) struct QueryDocumentStream {
+    client: FirestoreCollectionClient,
     answers: Streaming<api::RunQueryResponse>,
     /// When the last document was read.
     pub(crate) read_time: Option<UnixMicros>,
 }
 
-impl DocumentStream {
+impl QueryDocumentStream {
     pub(crate) async fn next(&mut self) -> Result<Option<Document>> {
         while let Some(answer) = self.client.answer(READ, self.answers.message()).await? {
             self.read_time = answer.read_time.map(micros);
@@ -423,7 +422,7 @@ impl DocumentStream {
 }
 
 /// Creates or replaces a document.
-pub(crate) fn put(name: String, fields: DocumentFields) -> Write {
+pub(crate) fn put(name: String, fields: FirestoreDocumentFields) -> Write {
     let document = Document {
         name,
         fields: fields.0,
@@ -436,7 +435,7 @@ pub(crate) fn put(name: String, fields: DocumentFields) -> Write {
 }
 
 /// Sets these fields of a document, and keeps its others.
-pub(crate) fn patch(name: String, fields: DocumentFields) -> Write {
+pub(crate) fn patch(name: String, fields: FirestoreDocumentFields) -> Write {
     let update_mask = Some(api::DocumentMask {
         field_paths: fields.0.keys().cloned().collect(),
     });

@@ -8,18 +8,18 @@ use driftless_core::model::{BackendItem, RowChange, UnixMicros};
 
 use crate::api::value::ValueType::{BytesValue, IntegerValue, StringValue};
 use crate::body::{
-    CollectionContents, DocumentFields, EXPIRES, LARGEST, LONGEST_KEY, REVISION, REVISION_PREFIX,
-    SECOND, VALUE, prefixed,
+    CollectionDocumentKind, EXPIRES, FirestoreDocumentFields, LARGEST, LONGEST_KEY, REVISION,
+    REVISION_PREFIX, SECOND, VALUE, prefixed,
 };
 
 /// Nanoseconds in the unit of `expires`.
 const UNIT: i128 = 1_000_000_000;
 
-pub(crate) struct ItemDocuments;
+pub(crate) struct FirestoreItemCodec;
 
-impl ItemCodec for ItemDocuments {
+impl ItemCodec for FirestoreItemCodec {
     fn item(&self, row: RowChange<'_>) -> Result<BackendItem> {
-        let mut fields = DocumentFields::decode(row.body)?;
+        let mut fields = FirestoreDocumentFields::decode(row.body)?;
         Ok(BackendItem {
             value: fields
                 .take_bytes(VALUE)
@@ -43,7 +43,7 @@ impl ItemCodec for ItemDocuments {
             .map(|at| i64::try_from((at + UNIT - 1).div_euclid(UNIT)).unwrap_or(i64::MAX));
         let revision =
             Some(String::from_utf8_lossy(&item.revision)).filter(|revision| !revision.is_empty());
-        let fields = DocumentFields::default()
+        let fields = FirestoreDocumentFields::default()
             .with(VALUE, BytesValue(item.value.clone()))
             .with(EXPIRES, expires.map(IntegerValue))
             .with(
@@ -80,7 +80,7 @@ impl ItemCodec for ItemDocuments {
 
     fn left_out(&self, key: &[u8], item: &BackendItem) -> Result<Option<UnstorableReason>> {
         let is_too_large = item.value.len() + item.revision.len() > LARGEST
-            || CollectionContents::State.id(key).is_none();
+            || CollectionDocumentKind::State.id(key).is_none();
         Ok(is_too_large.then_some(UnstorableReason::TooLarge))
     }
 
@@ -89,7 +89,7 @@ impl ItemCodec for ItemDocuments {
     }
 }
 
-impl ItemBodyEditor for ItemDocuments {
+impl ItemBodyEditor for FirestoreItemCodec {
     fn expires(&self, row: RowChange<'_>) -> Result<Option<bool>> {
         Ok(Some(self.item(row)?.expires.is_some()))
     }
@@ -108,7 +108,7 @@ impl ItemBodyEditor for ItemDocuments {
     ) -> Result<bool> {
         let Some(value) = value else { return Ok(false) };
         out.extend(
-            DocumentFields::decode(row.body)?
+            FirestoreDocumentFields::decode(row.body)?
                 .with(VALUE, BytesValue(value.to_vec()))
                 .encode(),
         );

@@ -3,22 +3,22 @@
 use std::sync::Arc;
 
 use driftless_core::conditional_sink::ConditionalSink;
-use driftless_core::control_record::ControlStore as _;
+use driftless_core::control_record::ControlRecordStore as _;
 use driftless_core::convert::ItemSizeLimit;
 use driftless_core::endpoint::{
-    BackendInspector, BackendRegistration, EndpointSettings, ItemCapacity, PipelineOptions,
-    SideSummary, SinkEndpoint, SourceEndpoint, SourceTraits, settings_of,
+    BackendInspector, BackendRegistration, EndpointSettings, EndpointSummary, ItemSizeLimitProbe,
+    PipelineOptions, SinkEndpoint, SourceCharacteristics, SourceEndpoint, settings_of,
 };
 use driftless_core::error::Result;
 use driftless_core::model::{
-    CheckFinding, DataLayout, EventRetention, SourceTable, UncomparedData,
+    CheckFinding, DataLayout, EventRetention, SourceTable, UnverifiedData,
 };
 use driftless_core::source::BoxedFuture;
 use driftless_core::timing::wall_clock;
 use serde_json::Value;
 
-use crate::body::{CollectionContents, SECOND};
-use crate::connect::CollectionClient;
+use crate::body::{CollectionDocumentKind, SECOND};
+use crate::connect::FirestoreCollectionClient;
 use crate::query::FirestoreQuery;
 use crate::settings::{DEFAULT_DATABASE, FirestoreOptions};
 use crate::sink::FirestoreCheckpointStore;
@@ -87,13 +87,13 @@ impl EndpointSettings for FirestoreOptions {
         (self.identity() == settings_of::<Self>(other)?.identity()).then_some("collection")
     }
 
-    fn traits(&self) -> SourceTraits {
-        SourceTraits {
+    fn traits(&self) -> SourceCharacteristics {
+        SourceCharacteristics {
             forgets: !self.is_audit,
             is_billed: true,
             has_fixed_address: true,
             hides_deletes: self.is_audit,
-            ..SourceTraits::default()
+            ..SourceCharacteristics::default()
         }
     }
 
@@ -120,7 +120,7 @@ impl EndpointSettings for FirestoreOptions {
     }
 
     fn open_source(&self, pipeline: &PipelineOptions<'_>) -> Result<SourceEndpoint> {
-        let client = CollectionClient::new(self);
+        let client = FirestoreCollectionClient::new(self);
         let source = FirestoreSource::new(&client, pipeline.memory);
         let store = FirestoreStore::new(&client);
         Ok(SourceEndpoint {
@@ -133,7 +133,7 @@ impl EndpointSettings for FirestoreOptions {
     }
 
     fn open_sink(&self, pipeline: &PipelineOptions<'_>) -> Result<SinkEndpoint> {
-        let client = CollectionClient::new(self);
+        let client = FirestoreCollectionClient::new(self);
         let sink = ConditionalSink::<FirestoreCheckpointStore>::new(FirestoreCheckpointStore {
             client: client.clone(),
             pipeline: pipeline.name.to_owned(),
@@ -141,7 +141,7 @@ impl EndpointSettings for FirestoreOptions {
         Ok(SinkEndpoint {
             control: Some(Arc::new(client.clone())),
             part: self.collection.clone(),
-            capacity: Some(ItemCapacity {
+            capacity: Some(ItemSizeLimitProbe {
                 limit: "Firestore accepts documents of at most 1 MiB, with keys of at most 1125 bytes",
                 largest: ItemSizeLimit::default(),
                 write_units: None,
@@ -187,7 +187,7 @@ impl FirestoreOptions {
 }
 
 struct FirestoreInspector {
-    client: CollectionClient,
+    client: FirestoreCollectionClient,
     is_sink: bool,
 }
 
@@ -258,7 +258,7 @@ impl BackendInspector for FirestoreInspector {
         })
     }
 
-    fn unseen(&self, count: bool) -> BoxedFuture<'_, Vec<UncomparedData>> {
+    fn unseen(&self, count: bool) -> BoxedFuture<'_, Vec<UnverifiedData>> {
         Box::pin(async move {
             let options = self.client.options();
             if !count || self.is_sink || options.is_audit {
@@ -270,24 +270,24 @@ impl BackendInspector for FirestoreInspector {
                 .await?;
             let mut rows = 0;
             while let Some(document) = documents.next().await? {
-                rows += u64::from(CollectionContents::State.row(document).is_none());
+                rows += u64::from(CollectionDocumentKind::State.row(document).is_none());
             }
             let what = format!(
                 "{rows} documents are not copied, because their fields do not fit their ids or Teleport's format"
             );
-            let unseen = UncomparedData {
+            let unseen = UnverifiedData {
                 rows,
-                ..UncomparedData::new(what, "find out which program has written them")
+                ..UnverifiedData::new(what, "find out which program has written them")
             };
             Ok(Vec::from_iter((rows > 0).then_some(unseen)))
         })
     }
 
-    fn facts<'a>(&'a self, _: &'a [Arc<SourceTable>]) -> BoxedFuture<'a, SideSummary> {
+    fn facts<'a>(&'a self, _: &'a [Arc<SourceTable>]) -> BoxedFuture<'a, EndpointSummary> {
         Box::pin(async {
-            Ok(SideSummary {
+            Ok(EndpointSummary {
                 clock_ahead: Some((self.client.now().await? - wall_clock()) / SECOND),
-                ..SideSummary::default()
+                ..EndpointSummary::default()
             })
         })
     }

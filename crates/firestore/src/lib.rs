@@ -44,7 +44,7 @@ pub const REGISTRATION: BackendRegistration = BackendRegistration {
     backend: BackendName("firestore"),
     aliases: &[],
     read: settings::read,
-    codec: |_| Ok(Arc::new(convert::ItemDocuments)),
-    raw: Some(|_| Arc::new(audit::EventDocuments::default())),
-    events: Some(|| Ok(Arc::new(audit::EventDocuments::default()))),
+    codec: |_| Ok(Arc::new(convert::FirestoreItemCodec)),
+    raw: Some(|_| Arc::new(audit::FirestoreAuditCodec::default())),
+    events: Some(|| Ok(Arc::new(audit::FirestoreAuditCodec::default()))),
 };

@@ -7,7 +7,7 @@
 //! - A scan may copy a document that lives only between two consistent points. The listener then deletes it.
 //!
 //! One lost message would make such an inference delete a living document. Google's emulator does end a round early if
-//! a write meets a new stream. So the caller first checks the *doubts* of a [`ConsistentPoint`].
+//! a write meets a new stream. So the caller first checks the *doubts* of a [`ListenConsistentPoint`].
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -16,7 +16,7 @@ use driftless_core::model::UnixMicros;
 use crate::api::listen_response::ResponseType;
 use crate::api::target_change::TargetChangeType;
 use crate::api::{Document, TargetChange};
-use crate::body::{CollectionContents, id_of, micros};
+use crate::body::{CollectionDocumentKind, id_of, micros};
 
 /// The id of the target that selects the documents. All others only ask for a consistent point.
 pub(crate) const TARGET: i32 = 1;
@@ -53,14 +53,14 @@ pub(crate) enum DocumentBody {
 }
 
 /// The changes up to a consistent point, by the ids of their documents.
-pub(crate) struct ConsistentChanges {
+pub(crate) struct ConsistentChangeSet {
     pub(crate) time: UnixMicros,
     pub(crate) changes: Vec<(String, DocumentUpdate)>,
     pub(crate) bytes: usize,
 }
 
 /// A consistent point that the stream has announced.
-pub(crate) struct ConsistentPoint {
+pub(crate) struct ListenConsistentPoint {
     pub(crate) time: UnixMicros,
     token: Vec<u8>,
     /// What a read at `time` must find, by id: no row if a delete was only inferred, or the update time of a version
@@ -73,7 +73,7 @@ pub(crate) enum ListenerAction {
     Wait,
     /// Read the doubted documents. If they agree, call [`ListenStateMachine::step`]. Otherwise, call [`ListenStateMachine::forget_token`]
     /// and open a new stream.
-    Confirm(ConsistentPoint),
+    Confirm(ListenConsistentPoint),
     /// Open a new stream.
     StartOver,
     /// The service has removed the target, with this gRPC code.
@@ -81,7 +81,7 @@ pub(crate) enum ListenerAction {
 }
 
 pub(crate) struct ListenStateMachine {
-    contents: CollectionContents,
+    contents: CollectionDocumentKind,
     /// Bytes of bodies that a step may hold.
     room: usize,
     /// For each id, the update time, and the last round in which the service has sent it.
@@ -101,7 +101,7 @@ pub(crate) struct ListenStateMachine {
 }
 
 impl ListenStateMachine {
-    pub(crate) fn new(contents: CollectionContents, room: usize) -> Self {
+    pub(crate) fn new(contents: CollectionDocumentKind, room: usize) -> Self {
         let (index, pending, reads, reached, token) = Default::default();
         Self {
             contents,
@@ -238,7 +238,7 @@ impl ListenStateMachine {
             (TargetChangeType::NoChange, Some(time))
                 if is_global && self.is_current && self.reached < Some(time) =>
             {
-                return ListenerAction::Confirm(ConsistentPoint {
+                return ListenerAction::Confirm(ListenConsistentPoint {
                     time,
                     token: change.resume_token,
                     doubts: self.doubts(time),
@@ -271,12 +271,12 @@ impl ListenStateMachine {
     /// Moves to a point that was confirmed. No message may be taken between the point and this call.
     pub(crate) fn step(
         &mut self,
-        ConsistentPoint {
+        ListenConsistentPoint {
             time,
             token,
             doubts,
-        }: ConsistentPoint,
-    ) -> ConsistentChanges {
+        }: ListenConsistentPoint,
+    ) -> ConsistentChangeSet {
         self.reached = Some(time);
         self.token = Some(token).filter(|token| !token.is_empty());
         self.is_reset = false;
@@ -297,7 +297,7 @@ impl ListenStateMachine {
             *at > time || !(self.index.contains_key(id) || changes.contains_key(id))
         });
         let bytes = std::mem::take(&mut self.held) + changes.len() * ENTRY_BYTES;
-        ConsistentChanges {
+        ConsistentChangeSet {
             time,
             changes: changes.into_iter().collect(),
             bytes,

@@ -10,9 +10,9 @@ use crate::api::value::ValueType::{IntegerValue, StringValue};
 use crate::api::{
     Document, DocumentChange, DocumentDelete, DocumentRemove, ExistenceFilter, TargetChange,
 };
-use crate::body::{CollectionContents, DocumentFields, KIND, id_of, timestamp};
+use crate::body::{CollectionDocumentKind, FirestoreDocumentFields, KIND, id_of, timestamp};
 use crate::listener::{
-    ConsistentPoint, DocumentBody, DocumentUpdate, ListenStateMachine, ListenerAction, TARGET,
+    DocumentBody, DocumentUpdate, ListenConsistentPoint, ListenStateMachine, ListenerAction, TARGET,
 };
 
 /// The update time of each document.
@@ -32,7 +32,7 @@ struct Script {
 }
 
 fn document(id: &str, updated: i64) -> Document {
-    let fields = DocumentFields::default()
+    let fields = FirestoreDocumentFields::default()
         .with(KIND, StringValue("any".into()))
         .with("version", IntegerValue(updated))
         .0;
@@ -155,7 +155,7 @@ impl Script {
         }
     }
 
-    fn agrees(&self, point: &ConsistentPoint) -> bool {
+    fn agrees(&self, point: &ListenConsistentPoint) -> bool {
         point
             .doubts
             .iter()
@@ -203,7 +203,7 @@ impl Script {
                 continue;
             };
             let version = match body {
-                DocumentBody::Held(body) => DocumentFields::decode(&body)
+                DocumentBody::Held(body) => FirestoreDocumentFields::decode(&body)
                     .unwrap()
                     .integer("version")
                     .unwrap(),
@@ -238,7 +238,7 @@ proptest! {
         room in 0_usize..150,
         acts in prop::collection::vec((0_u8..13, 0_u8..5, 0_usize..4, 0_usize..24), 0..200),
     ) {
-        let listener = ListenStateMachine::new(CollectionContents::Events, room);
+        let listener = ListenStateMachine::new(CollectionDocumentKind::Events, room);
 let replica = Versions::new();
         let mut script = Script { history: vec![Versions::new()], sent: None, listener, replica, reached: 0, scanned: 0 };
         for (act, id, behind, most) in acts {

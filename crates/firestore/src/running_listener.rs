@@ -23,9 +23,9 @@ use crate::api::target::{DocumentsTarget, QueryTarget, ResumeType, TargetType, q
 use crate::api::value::ValueType::IntegerValue;
 use crate::api::{Document, ListenRequest, Target};
 use crate::body::{CREATED, SECOND, id_of, micros};
-use crate::connect::CollectionClient;
+use crate::connect::FirestoreCollectionClient;
 use crate::listener::{
-    ConsistentChanges, ConsistentPoint, DocumentBody, DocumentUpdate, ENTRY_BYTES,
+    ConsistentChangeSet, DocumentBody, DocumentUpdate, ENTRY_BYTES, ListenConsistentPoint,
     ListenStateMachine, ListenerAction, TARGET,
 };
 use crate::query::FirestoreQuery;
@@ -63,9 +63,9 @@ pub(crate) fn note_read(options: &FirestoreOptions, document: &Document, at: Uni
 
 /// The steps that a series still has.
 #[derive(Default)]
-pub(crate) struct StepLog {
+pub(crate) struct RecentChangeSetBuffer {
     /// Each step that has changes, after the time of the consistent point before it.
-    pub(crate) steps: VecDeque<Arc<(UnixMicros, ConsistentChanges)>>,
+    pub(crate) steps: VecDeque<Arc<(UnixMicros, ConsistentChangeSet)>>,
     bytes: usize,
     /// All changes between these two times are here. `None` until the first consistent point of state.
     pub(crate) span: Option<(UnixMicros, UnixMicros)>,
@@ -73,9 +73,9 @@ pub(crate) struct StepLog {
     pub(crate) failure: Option<(ErrorKind, String)>,
 }
 
-impl StepLog {
+impl RecentChangeSetBuffer {
     /// Drops the oldest steps for as long as `is_needless` says so.
-    pub(crate) fn trim(&mut self, is_needless: impl Fn(&Self, &ConsistentChanges) -> bool) {
+    pub(crate) fn trim(&mut self, is_needless: impl Fn(&Self, &ConsistentChangeSet) -> bool) {
         while let Some(oldest) = self
             .steps
             .front()
@@ -90,17 +90,17 @@ impl StepLog {
 }
 
 /// A running listener. It ends when this is dropped.
-pub(crate) struct RunningListener {
-    pub(crate) log: watch::Sender<StepLog>,
+pub(crate) struct RunningFirestoreListener {
+    pub(crate) log: watch::Sender<RecentChangeSetBuffer>,
     /// The time that the listener must reach soon.
     wanted: watch::Sender<UnixMicros>,
     _task: JoinSet<()>,
 }
 
-impl RunningListener {
+impl RunningFirestoreListener {
     /// Starts to listen. Audit events are followed `after` a time, and state from its first consistent point on.
     pub(crate) fn start(
-        client: &CollectionClient,
+        client: &FirestoreCollectionClient,
         memory: usize,
         after: Option<UnixMicros>,
     ) -> Self {
@@ -113,9 +113,9 @@ impl RunningListener {
             all.retain(|(_, listener)| listener.strong_count() > 0);
             all.push((client.options().clone(), Arc::downgrade(&listener)));
         }
-        let log = watch::Sender::new(StepLog {
+        let log = watch::Sender::new(RecentChangeSetBuffer {
             span: after.map(|after| (after, after)),
-            ..StepLog::default()
+            ..RecentChangeSetBuffer::default()
         });
         let (wanted, wishes) = watch::channel(UnixMicros::MIN);
         let mut task = JoinSet::new();
@@ -126,7 +126,7 @@ impl RunningListener {
             late: Vec::new(),
         });
         task.spawn(
-            ListenFollower {
+            ListenStreamFollower {
                 client: client.clone(),
                 listener,
                 log: log.clone(),
@@ -159,11 +159,11 @@ impl RunningListener {
         let mut log = self.log.subscribe();
         loop {
             match &*log.borrow_and_update() {
-                StepLog {
+                RecentChangeSetBuffer {
                     span: Some((_, end)),
                     ..
                 } if *end >= time => return Ok(*end),
-                StepLog {
+                RecentChangeSetBuffer {
                     failure: Some((error_kind, what)),
                     ..
                 } => return Err(Error::new(*error_kind, what)),
@@ -183,17 +183,17 @@ struct ListenWindow {
     late: Vec<(String, DocumentUpdate)>,
 }
 
-struct ListenFollower {
-    client: CollectionClient,
+struct ListenStreamFollower {
+    client: FirestoreCollectionClient,
     listener: Arc<Mutex<ListenStateMachine>>,
-    log: watch::Sender<StepLog>,
+    log: watch::Sender<RecentChangeSetBuffer>,
     wanted: watch::Receiver<UnixMicros>,
     memory: usize,
     /// Set for audit events.
     window: Option<ListenWindow>,
 }
 
-impl ListenFollower {
+impl ListenStreamFollower {
     async fn run(mut self) {
         let mut failures = 0;
         loop {
@@ -314,7 +314,7 @@ impl ListenFollower {
     }
 
     /// Reads the doubted documents of a point, and returns whether they are as the stream has implied.
-    async fn is_true(&self, point: &ConsistentPoint) -> Result<bool> {
+    async fn is_true(&self, point: &ListenConsistentPoint) -> Result<bool> {
         for doubts in Vec::from_iter(point.doubts.keys()).chunks(DOUBTS_AT_ONCE) {
             let names = doubts.iter().map(|id| self.client.name(id)).collect();
             let (documents, _) = self.client.get(names, Some(point.time)).await?;
@@ -440,7 +440,7 @@ impl ListenFollower {
         Err(error.during(format!("follow {}", self.client.options().place())))
     }
 
-    fn append(&mut self, mut step: ConsistentChanges) {
+    fn append(&mut self, mut step: ConsistentChangeSet) {
         let reached = self.reached();
         if let Some(window) = &mut self.window {
             step.changes

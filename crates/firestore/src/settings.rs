@@ -9,7 +9,7 @@ use driftless_core::model::{DatasetKind, EventRetention, is_loopback};
 use driftless_core::timing::TimingSettings;
 use driftless_core::yaml::ConfigSection;
 
-use crate::body::CollectionContents;
+use crate::body::CollectionDocumentKind;
 
 /// The database that every project may have without naming it.
 pub(crate) const DEFAULT_DATABASE: &str = "(default)";
@@ -52,11 +52,11 @@ impl FirestoreOptions {
         }
     }
 
-    pub(crate) fn contents(&self) -> CollectionContents {
+    pub(crate) fn contents(&self) -> CollectionDocumentKind {
         if self.is_audit {
-            CollectionContents::Events
+            CollectionDocumentKind::Events
         } else {
-            CollectionContents::State
+            CollectionDocumentKind::State
         }
     }
 

@@ -14,9 +14,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use driftless_core::conditional_sink::{
-    CheckpointStore, ClaimedLane, NeighbourPipelines, StoredPipeline, WriteTarget,
+    CheckpointStore, ClaimedLane, DestinationKeyspace, NeighbourPipelines, StoredPipelineRecords,
 };
-use driftless_core::control_record::ControlStore;
+use driftless_core::control_record::ControlRecordStore;
 use driftless_core::error::Result;
 use driftless_core::ledger::LaneTakeover;
 use driftless_core::model::{
@@ -28,11 +28,11 @@ use prost_types::Timestamp;
 
 use crate::api::value::ValueType::StringValue;
 use crate::api::{Document, Write};
-use crate::body::{DocumentFields, timestamp};
-use crate::connect::{CollectionClient, delete, if_unchanged, patch, put};
+use crate::body::{FirestoreDocumentFields, timestamp};
+use crate::connect::{FirestoreCollectionClient, delete, if_unchanged, patch, put};
 use crate::query::FirestoreQuery;
 use crate::settings::RECORDS;
-use crate::writer::{self, CLAIM, EPOCH, FirestoreLane, NUMBER, counter};
+use crate::writer::{self, CLAIM, EPOCH, FirestoreLaneWriter, NUMBER, counter};
 
 /// LIMIT: a commit has at most 500 writes, one of them the lane's. With names and keys, it stays below the 4 MiB that
 /// the emulator takes. The next commit needs the update time from the answer.
@@ -49,21 +49,26 @@ const KEEPALIVE: &str = "keepalive";
 
 /// A document as it was read. It has no update time if it did not exist.
 #[derive(Clone, Default)]
-pub(crate) struct ReadDocument(DocumentFields, Option<Timestamp>);
+pub(crate) struct FetchedDocument(FirestoreDocumentFields, Option<Timestamp>);
 
-impl From<Option<Document>> for ReadDocument {
+impl From<Option<Document>> for FetchedDocument {
     fn from(document: Option<Document>) -> Self {
         document
-            .map(|document| Self(DocumentFields(document.fields), document.update_time))
+            .map(|document| {
+                Self(
+                    FirestoreDocumentFields(document.fields),
+                    document.update_time,
+                )
+            })
             .unwrap_or_default()
     }
 }
 
 /// All records at one moment, by the names of their documents.
-type AllRecords = BTreeMap<String, ReadDocument>;
+type AllRecords = BTreeMap<String, FetchedDocument>;
 
 pub(crate) struct FirestoreCheckpointStore {
-    pub(crate) client: CollectionClient,
+    pub(crate) client: FirestoreCollectionClient,
     pub(crate) pipeline: String,
 }
 
@@ -74,7 +79,7 @@ impl FirestoreCheckpointStore {
         self.client.record(&format!("{kind}.{pipeline}.{lane}"))
     }
 
-    async fn pipelines(&self) -> Result<ReadDocument> {
+    async fn pipelines(&self) -> Result<FetchedDocument> {
         Ok(self
             .client
             .get_one(self.client.record(PIPELINES))
@@ -92,7 +97,7 @@ impl FirestoreCheckpointStore {
     /// Returns the write that sets or removes a manifest, unless any pipeline was claimed since `seen`.
     fn manifest(
         &self,
-        ReadDocument(fields, updated): ReadDocument,
+        FetchedDocument(fields, updated): FetchedDocument,
         pipeline: &PipelineId,
         new: Option<(&PipelineRecord, &str)>,
     ) -> Write {
@@ -116,17 +121,17 @@ impl FirestoreCheckpointStore {
 
 impl CheckpointStore for FirestoreCheckpointStore {
     type Own = AllRecords;
-    type Proof = ReadDocument;
-    type Lane = FirestoreLane;
+    type Proof = FetchedDocument;
+    type Lane = FirestoreLaneWriter;
 
-    fn target(&self) -> WriteTarget<'_> {
+    fn target(&self) -> DestinationKeyspace<'_> {
         let options = self.client.options();
         let layout = if options.is_audit {
             DataLayout::Raw
         } else {
             DataLayout::Cluster
         };
-        WriteTarget {
+        DestinationKeyspace {
             name: &options.collection,
             noun: "collection",
             key: "collection_name",
@@ -144,7 +149,10 @@ impl CheckpointStore for FirestoreCheckpointStore {
         Ok(())
     }
 
-    async fn read(&self, pipeline: &PipelineId) -> Result<Option<StoredPipeline<AllRecords>>> {
+    async fn read(
+        &self,
+        pipeline: &PipelineId,
+    ) -> Result<Option<StoredPipelineRecords<AllRecords>>> {
         let all = FirestoreQuery::of(&format!("{}{RECORDS}", self.client.options().collection));
         let mut documents = self.client.query(all, None).await?;
         let mut own = AllRecords::new();
@@ -172,10 +180,13 @@ impl CheckpointStore for FirestoreCheckpointStore {
                 .unwrap_or(0)
                 .cast_unsigned();
         }
-        Ok(Some(StoredPipeline { record, own }))
+        Ok(Some(StoredPipelineRecords { record, own }))
     }
 
-    async fn neighbours(&self, pipeline: &PipelineId) -> Result<NeighbourPipelines<ReadDocument>> {
+    async fn neighbours(
+        &self,
+        pipeline: &PipelineId,
+    ) -> Result<NeighbourPipelines<FetchedDocument>> {
         let proof = self.pipelines().await?;
         let mut pipelines = Vec::new();
         for field in proof.0.0.keys() {
@@ -205,9 +216,9 @@ impl CheckpointStore for FirestoreCheckpointStore {
         self: &Arc<Self>,
         claim: &LaneClaim,
         takeover: LaneTakeover,
-        stored: Option<StoredPipeline<AllRecords>>,
-        proof: Option<ReadDocument>,
-    ) -> Result<Option<ClaimedLane<FirestoreLane>>> {
+        stored: Option<StoredPipelineRecords<AllRecords>>,
+        proof: Option<FetchedDocument>,
+    ) -> Result<Option<ClaimedLane<FirestoreLaneWriter>>> {
         let seen = |name: &str| stored.as_ref()?.own.get(name).cloned();
         let all = match seen(&self.client.record(PIPELINES)).or(proof) {
             Some(all) => all,
@@ -250,7 +261,7 @@ impl CheckpointStore for FirestoreCheckpointStore {
         if self.client.commit(writes).await?.is_none() {
             return Ok(None);
         }
-        let lane = FirestoreLane::new(&self.client, name, id);
+        let lane = FirestoreLaneWriter::new(&self.client, name, id);
         Ok(lane.read().await?.ok().map(|record| ClaimedLane {
             positions: record.checkpoint.clone(),
             record,
@@ -262,7 +273,7 @@ impl CheckpointStore for FirestoreCheckpointStore {
         &self,
         pipeline: &PipelineId,
         lane: u16,
-        stored: &StoredPipeline<AllRecords>,
+        stored: &StoredPipelineRecords<AllRecords>,
     ) -> Result<()> {
         let (name, Some(record)) = (
             self.name(KEEPALIVE, pipeline, lane),
@@ -270,7 +281,7 @@ impl CheckpointStore for FirestoreCheckpointStore {
         ) else {
             return Ok(());
         };
-        let fields = DocumentFields::default()
+        let fields = FirestoreDocumentFields::default()
             .with(EPOCH, counter(record.epoch))
             .with(NUMBER, counter(record.keepalive + 1));
         let seen = stored.own.get(&name).and_then(|seen| seen.1);
@@ -283,7 +294,7 @@ impl CheckpointStore for FirestoreCheckpointStore {
     async fn forget(
         &self,
         pipeline: &PipelineId,
-        stored: &StoredPipeline<AllRecords>,
+        stored: &StoredPipelineRecords<AllRecords>,
     ) -> Result<bool> {
         let mut writes = vec![self.manifest(
             stored.own[&self.client.record(PIPELINES)].clone(),
@@ -303,9 +314,9 @@ impl CheckpointStore for FirestoreCheckpointStore {
     }
 }
 
-impl CollectionClient {
+impl FirestoreCollectionClient {
     async fn control(&self) -> Result<(Option<String>, Option<Timestamp>)> {
-        let ReadDocument(fields, updated) = self.get_one(self.record("control")).await?.into();
+        let FetchedDocument(fields, updated) = self.get_one(self.record("control")).await?.into();
         Ok((
             updated
                 .map(|_| {
@@ -320,7 +331,7 @@ impl CollectionClient {
     }
 }
 
-impl ControlStore for CollectionClient {
+impl ControlRecordStore for FirestoreCollectionClient {
     fn load(&self) -> BoxedFuture<'_, Option<String>> {
         Box::pin(async { Ok(self.control().await?.0) })
     }
@@ -330,7 +341,7 @@ impl ControlStore for CollectionClient {
             let (stored, updated) = self.control().await?;
             let write = put(
                 self.record("control"),
-                DocumentFields::default().with("record", StringValue(new.to_owned())),
+                FirestoreDocumentFields::default().with("record", StringValue(new.to_owned())),
             );
             Ok(stored.as_deref() == seen
                 && self
@@ -345,7 +356,7 @@ impl ControlStore for CollectionClient {
         Box::pin(async {
             let seen = timestamp(self.now().await?);
             self.commit(vec![if_unchanged(
-                put(self.absent(), DocumentFields::default()),
+                put(self.absent(), FirestoreDocumentFields::default()),
                 Some(seen),
             )])
             .await

@@ -1,4 +1,4 @@
-//! Sends the steps of a [`RunningListener`] as batches.
+//! Sends the steps of a [`RunningFirestoreListener`] as batches.
 //!
 //! A position is a time of the service, in sixteen digits of microseconds, followed by `~` if everything up to that
 //! time was sent.
@@ -10,20 +10,22 @@ use std::collections::HashMap;
 use std::convert::Infallible;
 use std::sync::Arc;
 
-use driftless_core::background_stream::TaskTail;
+use driftless_core::background_stream::BackgroundChangeStream;
 use driftless_core::batch_pool::BatchPool;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{
-    ChangeBatch, ChangeOp, Checkpoint, PartitionId, Position, PositionStepping, SourceTable,
+    ChangeBatch, ChangeOp, Checkpoint, PartitionId, Position, PositionDerivation, SourceTable,
     UnixMicros,
 };
-use driftless_core::source::{BoxedFuture, ChangeObserver, ChangeStream, Source, TailSpectator};
+use driftless_core::source::{
+    BoxedFuture, ChangeObserver, ChangeStream, ChangeStreamObserver, Source,
+};
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
-use crate::connect::CollectionClient;
-use crate::listener::{ConsistentChanges, DocumentBody, DocumentUpdate};
-use crate::running_listener::{PAST, RunningListener};
+use crate::connect::FirestoreCollectionClient;
+use crate::listener::{ConsistentChangeSet, DocumentBody, DocumentUpdate};
+use crate::running_listener::{PAST, RunningFirestoreListener};
 
 /// LIMIT: dropped bodies that are read at once. Each may have 1 MiB.
 const AT_ONCE: usize = 64;
@@ -45,13 +47,13 @@ fn checkpoint(partition: PartitionId, time: UnixMicros) -> Checkpoint {
 }
 
 pub(crate) struct FirestoreSource {
-    client: CollectionClient,
+    client: FirestoreCollectionClient,
     memory: usize,
-    running: Mutex<Option<(PartitionId, Arc<RunningListener>)>>,
+    running: Mutex<Option<(PartitionId, Arc<RunningFirestoreListener>)>>,
 }
 
 impl FirestoreSource {
-    pub(crate) fn new(client: &CollectionClient, memory: usize) -> Self {
+    pub(crate) fn new(client: &FirestoreCollectionClient, memory: usize) -> Self {
         Self {
             client: client.clone(),
             memory,
@@ -59,7 +61,7 @@ impl FirestoreSource {
         }
     }
 
-    fn running(&self) -> Option<(PartitionId, Arc<RunningListener>)> {
+    fn running(&self) -> Option<(PartitionId, Arc<RunningFirestoreListener>)> {
         self.running
             .lock()
             .clone()
@@ -70,12 +72,16 @@ impl FirestoreSource {
         &self,
         partition: PartitionId,
         after: Option<UnixMicros>,
-    ) -> (PartitionId, Arc<RunningListener>) {
+    ) -> (PartitionId, Arc<RunningFirestoreListener>) {
         self.running
             .lock()
             .insert((
                 partition,
-                Arc::new(RunningListener::start(&self.client, self.memory, after)),
+                Arc::new(RunningFirestoreListener::start(
+                    &self.client,
+                    self.memory,
+                    after,
+                )),
             ))
             .clone()
     }
@@ -106,7 +112,7 @@ impl Source for FirestoreSource {
     }
 
     fn spectate(&self) -> BoxedFuture<'_, Box<dyn ChangeObserver>> {
-        Box::pin(TailSpectator::open(self))
+        Box::pin(ChangeStreamObserver::open(self))
     }
 
     fn snapshot_position(&self) -> BoxedFuture<'_, Checkpoint> {
@@ -168,7 +174,7 @@ impl Source for FirestoreSource {
                 .get(&partition)
                 .boundary()
                 .map_or(Position::End, Position::at);
-            let sender = |out| StepSender {
+            let sender = |out| ChangeSetBatchSender {
                 client,
                 series: Arc::clone(&series),
                 partition: partition.clone(),
@@ -177,8 +183,8 @@ impl Source for FirestoreSource {
                 out,
                 sent,
             };
-            let batches = TaskTail::start(|out| sender(out).run(time), || ());
-            Ok(Box::new(StepTail {
+            let batches = BackgroundChangeStream::start(|out| sender(out).run(time), || ());
+            Ok(Box::new(FirestoreChangeStream {
                 batches,
                 series,
                 partition,
@@ -187,13 +193,13 @@ impl Source for FirestoreSource {
     }
 }
 
-struct StepTail {
-    batches: TaskTail,
-    series: Arc<RunningListener>,
+struct FirestoreChangeStream {
+    batches: BackgroundChangeStream,
+    series: Arc<RunningFirestoreListener>,
     partition: PartitionId,
 }
 
-impl ChangeStream for StepTail {
+impl ChangeStream for FirestoreChangeStream {
     fn next(&mut self) -> BoxedFuture<'_, ChangeBatch> {
         self.batches.next()
     }
@@ -207,9 +213,9 @@ impl ChangeStream for StepTail {
     }
 }
 
-struct StepSender {
-    client: CollectionClient,
-    series: Arc<RunningListener>,
+struct ChangeSetBatchSender {
+    client: FirestoreCollectionClient,
+    series: Arc<RunningFirestoreListener>,
     partition: PartitionId,
     table: Arc<SourceTable>,
     pool: BatchPool,
@@ -218,7 +224,7 @@ struct StepSender {
     sent: Position,
 }
 
-impl StepSender {
+impl ChangeSetBatchSender {
     async fn run(mut self, after: UnixMicros) {
         let Err(error) = Box::pin(self.follow(after)).await;
         // The tail may be gone.
@@ -247,7 +253,10 @@ impl StepSender {
         }
     }
 
-    fn step_after(&self, time: UnixMicros) -> Result<Option<Arc<(UnixMicros, ConsistentChanges)>>> {
+    fn step_after(
+        &self,
+        time: UnixMicros,
+    ) -> Result<Option<Arc<(UnixMicros, ConsistentChangeSet)>>> {
         self.series.log.send_if_modified(|log| {
             log.trim(|log, oldest| log.span.is_some_and(|(_, end)| end - oldest.time > PAST));
             false
@@ -271,7 +280,7 @@ impl StepSender {
     async fn push(
         &mut self,
         mut batch: ChangeBatch,
-        step: &ConsistentChanges,
+        step: &ConsistentChangeSet,
     ) -> Result<ChangeBatch> {
         let contents = self.client.options().contents();
         let is_audit = self.client.options().is_audit;
@@ -334,7 +343,7 @@ impl StepSender {
         batch.begin(
             &self.partition,
             self.sent.clone(),
-            PositionStepping::Ordinal,
+            PositionDerivation::Ordinal,
         );
         batch
     }

@@ -17,7 +17,7 @@ use crate::api::value::ValueType::{
     self, ArrayValue, BytesValue, IntegerValue, ReferenceValue, StringValue,
 };
 use crate::api::{self, Document, Value};
-use crate::connect::{CollectionClient, DocumentStream};
+use crate::connect::{FirestoreCollectionClient, QueryDocumentStream};
 use crate::query::{FirestoreQuery, NAME};
 use crate::{body, running_listener};
 
@@ -27,12 +27,12 @@ const PAGE: (usize, usize) = (8, 2_000);
 type KeyAndBody = (Vec<u8>, Vec<u8>);
 
 pub(crate) struct FirestoreStore {
-    client: CollectionClient,
+    client: FirestoreCollectionClient,
     table: Arc<SourceTable>,
 }
 
 impl FirestoreStore {
-    pub(crate) fn new(client: &CollectionClient) -> Self {
+    pub(crate) fn new(client: &FirestoreCollectionClient) -> Self {
         Self {
             client: client.clone(),
             table: Arc::default(),
@@ -98,7 +98,8 @@ impl FirestoreStore {
         let limit = (fill_bytes >> 10).clamp(PAGE.0, PAGE.1) as i32;
         let queries = self.queries(after.max(&from), &to, limit).into_iter();
         let mut scans =
-            try_join_all(queries.map(|query| QueryScan::begin(&self.client, query))).await?;
+            try_join_all(queries.map(|query| PaginatedQueryScan::begin(&self.client, query)))
+                .await?;
         let table = batch.table(&range.table);
         let mut last = after.to_vec();
         while let Some(scan) = scans
@@ -126,10 +127,10 @@ impl FirestoreStore {
 }
 
 /// The rows of one query, which is repeated past its limit.
-struct QueryScan<'a> {
-    client: &'a CollectionClient,
+struct PaginatedQueryScan<'a> {
+    client: &'a FirestoreCollectionClient,
     query: FirestoreQuery,
-    documents: DocumentStream,
+    documents: QueryDocumentStream,
     /// How many of `documents` were taken, and the values by which the last one sorts.
     taken: i32,
     cursor: Vec<Value>,
@@ -137,8 +138,8 @@ struct QueryScan<'a> {
     row: Option<KeyAndBody>,
 }
 
-impl<'a> QueryScan<'a> {
-    async fn begin(client: &'a CollectionClient, query: FirestoreQuery) -> Result<Self> {
+impl<'a> PaginatedQueryScan<'a> {
+    async fn begin(client: &'a FirestoreCollectionClient, query: FirestoreQuery) -> Result<Self> {
         let documents = client.query(query.clone(), None).await?;
         let mut scan = Self {
             client,
@@ -190,7 +191,7 @@ impl<'a> QueryScan<'a> {
 
 /// Converts a document that was read `at` this time, and tells the listeners that it may be copied.
 fn row(
-    client: &CollectionClient,
+    client: &FirestoreCollectionClient,
     document: Document,
     at: Option<UnixMicros>,
 ) -> Result<Option<KeyAndBody>> {

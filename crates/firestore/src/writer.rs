@@ -1,6 +1,6 @@
 //! Sends the commits of one lane. Each is one `Commit`: the data, and the lane's document if nobody else has written it.
 
-use driftless_core::conditional_sink::{CommitResponse, LaneCommits};
+use driftless_core::conditional_sink::{CommitResponse, LaneCommitSender};
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{
     ChangeOp, Checkpoint, LaneCommit, LaneRecord, RowChange, shown, versioned_document,
@@ -10,8 +10,8 @@ use prost_types::Timestamp;
 
 use crate::api::Write;
 use crate::api::value::ValueType::{self, IntegerValue, StringValue};
-use crate::body::DocumentFields;
-use crate::connect::{CollectionClient, delete, if_unchanged, patch, put};
+use crate::body::FirestoreDocumentFields;
+use crate::connect::{FirestoreCollectionClient, delete, if_unchanged, patch, put};
 use crate::convert::no_patches;
 use crate::query::FirestoreQuery;
 
@@ -27,14 +27,14 @@ pub(crate) fn counter(number: u64) -> ValueType {
 }
 
 /// Returns the fields that each commit writes.
-pub(crate) fn progress(number: u64, checkpoint: &Checkpoint) -> DocumentFields {
+pub(crate) fn progress(number: u64, checkpoint: &Checkpoint) -> FirestoreDocumentFields {
     let checkpoint = serde_json::to_string(checkpoint).expect("a checkpoint is a map of texts");
-    DocumentFields::default()
+    FirestoreDocumentFields::default()
         .with(NUMBER, counter(number))
         .with(CHECKPOINT, StringValue(checkpoint))
 }
 
-pub(crate) fn decode(fields: &DocumentFields) -> Result<LaneRecord> {
+pub(crate) fn decode(fields: &FirestoreDocumentFields) -> Result<LaneRecord> {
     let counter = |name| {
         fields
             .integer(name)
@@ -53,8 +53,8 @@ pub(crate) fn decode(fields: &DocumentFields) -> Result<LaneRecord> {
     })
 }
 
-pub(crate) struct FirestoreLane {
-    client: CollectionClient,
+pub(crate) struct FirestoreLaneWriter {
+    client: FirestoreCollectionClient,
     /// The name of the lane's document.
     name: String,
     /// The id of this writer's claim.
@@ -63,8 +63,8 @@ pub(crate) struct FirestoreLane {
     known: Mutex<Option<(u64, Timestamp)>>,
 }
 
-impl FirestoreLane {
-    pub(crate) fn new(client: &CollectionClient, name: String, claim: String) -> Self {
+impl FirestoreLaneWriter {
+    pub(crate) fn new(client: &FirestoreCollectionClient, name: String, claim: String) -> Self {
         Self {
             client: client.clone(),
             name,
@@ -78,7 +78,7 @@ impl FirestoreLane {
         let Some(document) = self.client.get_one(self.name.clone()).await? else {
             return Ok(Err(CommitResponse::Gone));
         };
-        let fields = DocumentFields(document.fields);
+        let fields = FirestoreDocumentFields(document.fields);
         if fields.text(CLAIM) != Some(&self.claim) {
             return Ok(Err(CommitResponse::Superseded));
         }
@@ -156,7 +156,7 @@ impl FirestoreLane {
     }
 }
 
-impl LaneCommits for FirestoreLane {
+impl LaneCommitSender for FirestoreLaneWriter {
     type Positions = Checkpoint;
 
     fn positions_after(&self, before: &Checkpoint, commit: &LaneCommit) -> Checkpoint {

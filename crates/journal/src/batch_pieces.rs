@@ -8,17 +8,17 @@
 use std::ops::Range;
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{ChangeBatch, Position, PositionStepping};
+use driftless_core::model::{ChangeBatch, Position, PositionDerivation};
 
 /// A part of a batch: the indexes of its changes and of its resume points, and the position before them.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct BatchPiece {
+pub(crate) struct BatchSubrange {
     pub(crate) rows: Range<usize>,
     pub(crate) points: Range<usize>,
     pub(crate) base: Position,
 }
 
-impl BatchPiece {
+impl BatchSubrange {
     pub(crate) fn whole(batch: &ChangeBatch) -> Self {
         Self {
             rows: 0..batch.len(),
@@ -51,7 +51,7 @@ impl BatchPiece {
             begin
         } else if *reached == Position::End {
             batch.len()
-        } else if batch.steps != PositionStepping::Ordinal {
+        } else if batch.steps != PositionDerivation::Ordinal {
             begin + partition_point(begin..end, |index| batch.position(index) <= *reached)
         } else if boundary.boundary() == reached.boundary() {
             let has = usize::try_from(reached.ordinal() - boundary.ordinal()).unwrap_or(usize::MAX);
@@ -112,8 +112,10 @@ impl BatchPiece {
         let more = self.rows.end.saturating_sub(changes);
         match batch.steps {
             _ if more == 0 => at.clone(),
-            PositionStepping::Ordinal => at.plus(more as u64),
-            PositionStepping::Key | PositionStepping::Cursor => batch.position(self.rows.end - 1),
+            PositionDerivation::Ordinal => at.plus(more as u64),
+            PositionDerivation::Key | PositionDerivation::Cursor => {
+                batch.position(self.rows.end - 1)
+            }
         }
     }
 }
@@ -143,7 +145,7 @@ mod tests {
     use super::*;
 
     /// A batch that starts at `base`. In `plan`, a letter is a change of that key, and a number is a resume point.
-    fn batch(base: Position, steps: PositionStepping, plan: &str) -> ChangeBatch {
+    fn batch(base: Position, steps: PositionDerivation, plan: &str) -> ChangeBatch {
         let mut batch = ChangeBatch::unpooled();
         batch.begin(&PartitionId::new("p"), base, steps);
         let table = batch.table(&Arc::default());
@@ -162,7 +164,7 @@ mod tests {
     /// Returns the part of `batch` that is new after `reached`: its base, and then the part itself, written like
     /// `plan`.
     fn new(batch: &ChangeBatch, reached: Position) -> String {
-        match BatchPiece::after(batch, &reached) {
+        match BatchSubrange::after(batch, &reached) {
             Err(error) => format!("{:?}", error.kind()),
             Ok(None) => "nothing".to_owned(),
             Ok(Some(piece)) => {
@@ -184,7 +186,7 @@ mod tests {
     #[test]
     fn changes_already_in_the_journal_are_skipped() {
         let at = |n: &str| Position::at(n);
-        let read = batch(at("10"), PositionStepping::Ordinal, "a b 20 c 30 d e");
+        let read = batch(at("10"), PositionDerivation::Ordinal, "a b 20 c 30 d e");
         for (reached, expected) in [
             (at("10"), "@10 a b @20 c @30 d e"),
             (at("10").plus(1), "@10#1 b @20 c @30 d e"),
@@ -206,29 +208,35 @@ mod tests {
             assert_eq!(new(&read, reached.clone()), expected, "{reached}");
         }
         assert_eq!(
-            new(&batch(at("10"), PositionStepping::Ordinal, ""), at("10")),
-            "nothing"
-        );
-        assert_eq!(
-            new(&batch(at("10"), PositionStepping::Ordinal, "20"), at("15")),
-            "@15 @20"
-        );
-        assert_eq!(
-            new(&batch(at("10"), PositionStepping::Ordinal, "20"), at("35")),
+            new(&batch(at("10"), PositionDerivation::Ordinal, ""), at("10")),
             "nothing"
         );
         assert_eq!(
             new(
-                &batch(at("10"), PositionStepping::Ordinal, "20 a 30"),
+                &batch(at("10"), PositionDerivation::Ordinal, "20"),
+                at("15")
+            ),
+            "@15 @20"
+        );
+        assert_eq!(
+            new(
+                &batch(at("10"), PositionDerivation::Ordinal, "20"),
+                at("35")
+            ),
+            "nothing"
+        );
+        assert_eq!(
+            new(
+                &batch(at("10"), PositionDerivation::Ordinal, "20 a 30"),
                 at("15")
             ),
             "@15 @20 a @30"
         );
         // This batch begins within a transaction, after its first two changes.
-        let within = batch(at("10").plus(2), PositionStepping::Ordinal, "c d 20");
+        let within = batch(at("10").plus(2), PositionDerivation::Ordinal, "c d 20");
         assert_eq!(new(&within, at("10").plus(3)), "@10#3 d @20");
         assert_eq!(new(&within, at("10").plus(1)), "PositionLost");
-        let keys = batch(at("a"), PositionStepping::Key, "b c e");
+        let keys = batch(at("a"), PositionDerivation::Key, "b c e");
         assert_eq!(new(&keys, at("c")), "@c e");
         assert_eq!(new(&keys, at("d")), "@d e");
         assert_eq!(new(&keys, at("e")), "nothing");
@@ -238,7 +246,7 @@ mod tests {
     fn pieces_join_without_losing_changes() {
         let read = batch(
             Position::at("10"),
-            PositionStepping::Ordinal,
+            PositionDerivation::Ordinal,
             "a b 20 c 30 d e",
         );
         for reached in [
@@ -246,7 +254,7 @@ mod tests {
             Position::at("10").plus(1),
             Position::at("20"),
         ] {
-            let whole = BatchPiece::after(&read, &reached).unwrap().unwrap();
+            let whole = BatchSubrange::after(&read, &reached).unwrap().unwrap();
             for bytes in [0, 41, 82, 1000] {
                 let mut rest = whole.clone();
                 let mut at = reached.clone();
@@ -267,7 +275,7 @@ mod tests {
             }
         }
         assert_eq!(
-            BatchPiece::whole(&read).end(&read),
+            BatchSubrange::whole(&read).end(&read),
             Position::at("30").plus(2)
         );
         assert_eq!(read.position(4), Position::at("30").plus(2));
@@ -275,8 +283,8 @@ mod tests {
 
     #[test]
     fn gap_error_names_both_positions() {
-        let error = BatchPiece::after(
-            &batch(Position::at("8"), PositionStepping::Ordinal, ""),
+        let error = BatchSubrange::after(
+            &batch(Position::at("8"), PositionDerivation::Ordinal, ""),
             &Position::at("5"),
         )
         .unwrap_err();

@@ -10,7 +10,7 @@ use driftless_core::model::{CheckFinding, FindingSeverity, UnixMicros};
 use rustix::fs::{Access, access};
 
 use crate::crash_recovery::ASIDE;
-use crate::disk::{JournalDisk, LocalDisk, free};
+use crate::disk::{JournalDisk, LocalJournalDisk, free};
 use crate::encryption::JournalKeyring;
 use crate::inspect::verify_beside;
 use crate::seek::{reached, snapshots};
@@ -20,7 +20,7 @@ const NEARLY_FULL: u64 = 10;
 
 /// What [`check`] needs to judge a journal: the configured limits and the current time.
 #[derive(Clone, Copy, Debug)]
-pub struct JournalExpectations {
+pub struct JournalCheckInput {
     /// The most bytes that the journal may take.
     pub max_bytes: u64,
     /// How old the journal's newest snapshot may become, in microseconds; `None` if no snapshots are taken.
@@ -33,7 +33,7 @@ pub struct JournalExpectations {
 pub fn check(
     folder: &Path,
     keys: &JournalKeyring,
-    expected: JournalExpectations,
+    expected: JournalCheckInput,
 ) -> Vec<CheckFinding> {
     let existing = folder
         .ancestors()
@@ -61,7 +61,7 @@ pub fn check(
     let mut used = 0;
     if existing == folder {
         used = check_modes(folder, &mut found);
-        let disk = Arc::new(LocalDisk::at(folder)) as Arc<dyn JournalDisk>;
+        let disk = Arc::new(LocalJournalDisk::at(folder)) as Arc<dyn JournalDisk>;
         found.extend(check_contents(&disk, keys));
         found.extend(check_snapshot(&disk, keys, expected));
         found.extend(check_aside(&*disk, folder));
@@ -166,7 +166,7 @@ fn check_aside(disk: &dyn JournalDisk, folder: &Path) -> Option<CheckFinding> {
 fn check_snapshot(
     disk: &Arc<dyn JournalDisk>,
     keys: &JournalKeyring,
-    expected: JournalExpectations,
+    expected: JournalCheckInput,
 ) -> Option<CheckFinding> {
     let every = expected.snapshot_every?;
     let ended = snapshots(disk, keys).ok()?.last()?.ended_at;
@@ -184,7 +184,7 @@ mod tests {
     use super::super::{JournalKeyring, JournalWriter};
     use super::*;
 
-    const EXPECTED: JournalExpectations = JournalExpectations {
+    const EXPECTED: JournalCheckInput = JournalCheckInput {
         max_bytes: 1 << 20,
         snapshot_every: Some(100),
         now: 1000,
@@ -193,7 +193,7 @@ mod tests {
     /// Creates a folder with a journal whose newest snapshot ended at the time 800.
     fn journal(current: Option<u8>) -> tempfile::TempDir {
         let site = tempfile::tempdir().unwrap();
-        let folder = LocalDisk::own(&site.path().join("journal")).unwrap();
+        let folder = LocalJournalDisk::own(&site.path().join("journal")).unwrap();
         let writer = JournalWriter::open(Arc::new(folder), options(1 << 20, current))
             .unwrap()
             .0;
@@ -208,7 +208,7 @@ mod tests {
 
     fn said(
         site: &tempfile::TempDir,
-        expected: JournalExpectations,
+        expected: JournalCheckInput,
     ) -> Vec<(FindingSeverity, String)> {
         let found = check(
             &site.path().join("journal"),
@@ -242,7 +242,7 @@ mod tests {
         only(
             &said(
                 &site,
-                JournalExpectations {
+                JournalCheckInput {
                     now: 1001,
                     ..EXPECTED
                 },
@@ -253,7 +253,7 @@ mod tests {
         assert_eq!(
             said(
                 &site,
-                JournalExpectations {
+                JournalCheckInput {
                     now: 1001,
                     snapshot_every: None,
                     ..EXPECTED
@@ -264,7 +264,7 @@ mod tests {
         only(
             &said(
                 &site,
-                JournalExpectations {
+                JournalCheckInput {
                     max_bytes: u64::MAX,
                     ..EXPECTED
                 },

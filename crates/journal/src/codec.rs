@@ -68,7 +68,7 @@ pub(crate) mod kind {
 
 /// The fields at the beginning of a run, which holds consecutive changes of one partition.
 #[derive(Encode, BorrowDecode)]
-pub(crate) struct RunHead<'a> {
+pub(crate) struct ChangeRunHeader<'a> {
     pub(crate) partition: &'a str,
     pub(crate) steps: u8,
     pub(crate) base: StoredPosition<'a>,
@@ -79,7 +79,7 @@ pub(crate) struct RunHead<'a> {
 
 /// The definition of a table, which comes before the segment's first use of that table.
 #[derive(Encode, BorrowDecode)]
-pub(crate) struct TableDefinition<'a> {
+pub(crate) struct StoredTableDefinition<'a> {
     pub(crate) number: u32,
     pub(crate) name: &'a str,
     pub(crate) shape: &'a [u8],

@@ -11,11 +11,11 @@ use driftless_core::error::{Error, ErrorKind, Result};
 use driftless_core::model::Checkpoint;
 
 use crate::codec::JournalSnapshot;
-use crate::disk::{DiskFile, JournalDisk, failed};
+use crate::disk::{JournalDisk, JournalDiskFile, failed};
 use crate::durable_offset::DurableOffset;
 use crate::format::{SegmentSalt, segment_name};
-use crate::options::{JournalOptions, OnDamage};
-use crate::reader::{JournalReader, ReadOutcome, TornTail};
+use crate::options::{JournalDamageAction, JournalOptions};
+use crate::reader::{JournalReadOutcome, JournalReader, TornJournalTail};
 use crate::records::JournalState;
 use crate::segment_reader::{head_of, segment_size, segments, unreadable};
 
@@ -31,7 +31,7 @@ pub struct RecoveredJournal {
     /// file.
     pub reached: Checkpoint,
     /// The interrupted write that recovery has removed from the end. That data was never durable.
-    pub cut: Option<TornTail>,
+    pub cut: Option<TornJournalTail>,
     /// Describes the damage that recovery has set aside, in one sentence. Those frames had been durable.
     pub damage: Option<String>,
     /// The complete snapshots that the journal holds, oldest first.
@@ -75,7 +75,7 @@ pub(crate) fn recover(
             // Cut only once at the same offset: if damage is still there, another cut will not remove it.
             Err((error, end))
                 if error.kind() == ErrorKind::Corrupt
-                    && options.on_damage == OnDamage::Cut
+                    && options.on_damage == JournalDamageAction::Cut
                     && last_cut.replace(end) != Some(end) =>
             {
                 found.damage.get_or_insert_with(|| error.to_string());
@@ -105,7 +105,7 @@ fn read_newest(
         let end = reader
             .skip_until(u64::MAX, |_, _| false)
             .map_err(|error| (error, reader.stopped_at()))?;
-        if let (Some(ReadOutcome::Torn(cut)), None) = (end, &found.cut) {
+        if let (Some(JournalReadOutcome::Torn(cut)), None) = (end, &found.cut) {
             cut_torn(&**disk, &cut).map_err(nowhere)?;
             found.cut = Some(cut);
         }
@@ -167,7 +167,11 @@ fn rewrite_from(disk: &dyn JournalDisk, name: &str, at: u64) -> std::io::Result<
 }
 
 /// Copies everything after the offset `at` to the same offset of `to`, and syncs that file.
-fn copy(from: &dyn DiskFile, to: &mut dyn DiskFile, mut at: u64) -> std::io::Result<()> {
+fn copy(
+    from: &dyn JournalDiskFile,
+    to: &mut dyn JournalDiskFile,
+    mut at: u64,
+) -> std::io::Result<()> {
     let mut piece = vec![0; PIECE];
     loop {
         let read = from.read(at, &mut piece)?;
@@ -219,7 +223,7 @@ fn remove_unnamed(disk: &dyn JournalDisk) -> Result<()> {
     Ok(())
 }
 
-fn cut_torn(disk: &dyn JournalDisk, cut: &TornTail) -> Result<()> {
+fn cut_torn(disk: &dyn JournalDisk, cut: &TornJournalTail) -> Result<()> {
     // A segment without a complete head stays: the next segment has the same name and replaces it.
     if cut.at > 0 {
         let done = disk
@@ -244,7 +248,7 @@ fn cut_damage(disk: &dyn JournalDisk, (segment, at, last): SoundEnd) -> Result<(
         set_aside(disk, segment, true)?;
         cut_torn(
             disk,
-            &TornTail {
+            &TornJournalTail {
                 segment: segment_name(segment),
                 at,
                 bytes: 0,

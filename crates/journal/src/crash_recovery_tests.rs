@@ -6,7 +6,7 @@ use driftless_core::model::{ChangeBatch, Checkpoint};
 
 use crate::durable_offset::DurableOffset;
 use crate::faulty_disk::FaultyDisk;
-use crate::format::{SegmentHead, segment_name};
+use crate::format::{SegmentHeader, segment_name};
 use crate::tests::*;
 use crate::*;
 
@@ -21,7 +21,7 @@ fn writing_continues_after_an_empty_segment() {
     let name = segment_name(3);
     let written = simple(&faulty, 1, options());
     let whole = faulty.bytes(&name);
-    let (_, head) = SegmentHead::decode(&whole).unwrap();
+    let (_, head) = SegmentHeader::decode(&whole).unwrap();
     for length in head..whole.len() {
         let killed = faulty.copy();
         killed.put(&name, whole[..length].to_vec());
@@ -34,7 +34,7 @@ fn writing_continues_after_an_empty_segment() {
         let (read, end) = all(&killed);
         assert_eq!(
             (read, end.unwrap()),
-            ([&before[..], &written].concat(), ReadOutcome::End),
+            ([&before[..], &written].concat(), JournalReadOutcome::End),
             "cut to {length} bytes"
         );
         assert_eq!(verify(&killed, u64::MAX).damage, Vec::<String>::new());
@@ -107,12 +107,12 @@ fn new_reader_returns_only_durable_data() {
             reader
                 .next(&mut batch, usize::MAX, writer.durable())
                 .unwrap(),
-            ReadOutcome::End
+            JournalReadOutcome::End
         );
         assert_eq!(reader.needs(), 2);
         assert_eq!(
             reader.next(&mut batch, usize::MAX, 2).unwrap(),
-            ReadOutcome::Run,
+            JournalReadOutcome::Run,
             "the reader returns the frame once it is durable"
         );
         assert_eq!(seen(&batch), seen(&one(1)));
@@ -151,7 +151,7 @@ fn neither_a_full_disk_nor_later_damage_destroys_a_damaged_segment() {
     let faulty = FaultyDisk::default();
     let name = segment_name(1);
     let cut = || JournalOptions {
-        on_damage: OnDamage::Cut,
+        on_damage: JournalDamageAction::Cut,
         ..options(1 << 20, None)
     };
     simple(&faulty, 9, cut());

@@ -52,7 +52,7 @@ fn cut_without_the_mark_leaves_a_prefix_and_is_reported() {
             let (read, end) = all(&faulty);
             assert_eq!(read, wrote[..read.len()], "cut at {length}");
             let torn = match end.unwrap() {
-                ReadOutcome::Torn(cut) => {
+                JournalReadOutcome::Torn(cut) => {
                     assert_eq!(
                         (cut.segment.as_str(), cut.at + cut.bytes),
                         (name.as_str(), length as u64)
@@ -60,7 +60,7 @@ fn cut_without_the_mark_leaves_a_prefix_and_is_reported() {
                     Some(cut)
                 }
                 other => {
-                    assert_eq!(other, ReadOutcome::End);
+                    assert_eq!(other, JournalReadOutcome::End);
                     None
                 }
             };
@@ -72,7 +72,7 @@ fn cut_without_the_mark_leaves_a_prefix_and_is_reported() {
             let more = simple(&faulty, 1, options(1 << 20, current));
             let (again, end) = all(&faulty);
             assert_eq!(again, [&read[..], &more[..]].concat(), "cut at {length}");
-            assert_eq!(end.unwrap(), ReadOutcome::End);
+            assert_eq!(end.unwrap(), JournalReadOutcome::End);
             for newer in segments(&faulty)
                 .unwrap()
                 .iter()
@@ -138,7 +138,7 @@ fn later_frame_reveals_a_flipped_bit_without_the_mark() {
                 "byte {at}: {error}"
             ),
             Ok(end) => assert!(
-                at >= frames[5] && matches!(end, ReadOutcome::Torn(_)),
+                at >= frames[5] && matches!(end, JournalReadOutcome::Torn(_)),
                 "byte {at}: {end:?}"
             ),
         }
@@ -147,7 +147,7 @@ fn later_frame_reveals_a_flipped_bit_without_the_mark() {
 
 /// Creates a segment that our writer never makes. `frames` holds the records of each frame.
 fn crafted(faulty: &FaultyDisk, first: u64, previous: format::SegmentSalt, frames: &[Vec<u8>]) {
-    let head = format::SegmentHead {
+    let head = format::SegmentHeader {
         lineage: LINEAGE.into(),
         first,
         made: 0,
@@ -158,9 +158,9 @@ fn crafted(faulty: &FaultyDisk, first: u64, previous: format::SegmentSalt, frame
     let mut bytes = head.encode().unwrap();
     let mut sealer = frame::FrameEncoder::new(&head, &bytes, &keys(None)).unwrap();
     for (number, records) in (0..).zip(frames) {
-        let head = format::FrameHead {
+        let head = format::FrameHeader {
             sequence: first + number,
-            ..format::FrameHead::default()
+            ..format::FrameHeader::default()
         };
         sealer.seal(records, head, false, &mut bytes);
     }
@@ -187,8 +187,8 @@ fn state_record(
 
 fn run(batch: &driftless_core::model::ChangeBatch) -> Vec<u8> {
     let mut out = Vec::new();
-    let mut tables = records::DefinedTables::default();
-    let piece = batch_pieces::BatchPiece::whole(batch);
+    let mut tables = records::SegmentTableRegistry::default();
+    let piece = batch_pieces::BatchSubrange::whole(batch);
     records::encode_run(
         &mut out,
         &mut tables,
@@ -243,7 +243,7 @@ fn inconsistent_records_are_damage_despite_valid_checksums() {
     );
     assert_eq!(
         all(&faulty).1.unwrap(),
-        ReadOutcome::End,
+        JournalReadOutcome::End,
         "with the right positions, the segment is accepted"
     );
     // First a segment lacks its `state` record, then it has two.
@@ -290,7 +290,7 @@ fn damage_report_names_segment_offset_and_frame() {
             u64::MAX,
         )
     };
-    assert_eq!(next().unwrap(), ReadOutcome::Run);
+    assert_eq!(next().unwrap(), JournalReadOutcome::Run);
     let text = next().unwrap_err().to_string();
     assert!(
         text.contains(&name) && text.contains("at byte ") && text.contains("frame 2 is damaged"),
@@ -422,7 +422,7 @@ fn damaged_end_is_cut_off_only_on_request() {
             "byte {at}"
         );
         let cut = || JournalOptions {
-            on_damage: OnDamage::Cut,
+            on_damage: JournalDamageAction::Cut,
             ..options(500, None)
         };
         let (_, found) = JournalWriter::open(disk(&copy), cut()).unwrap();
@@ -436,7 +436,7 @@ fn damaged_end_is_cut_off_only_on_request() {
         let (read, end) = all(&copy);
         assert_eq!(
             (read, end.unwrap()),
-            (wrote.clone(), ReadOutcome::End),
+            (wrote.clone(), JournalReadOutcome::End),
             "byte {at}"
         );
         assert_eq!(again, wrote[found.last as usize..]);
@@ -469,7 +469,7 @@ fn full_disk_pauses_writing_without_loss() {
                     "the group waits for room"
                 );
                 // What is on the disk now is sound, and the writer accepts more.
-                assert_eq!(all(&faulty).1.unwrap(), ReadOutcome::End);
+                assert_eq!(all(&faulty).1.unwrap(), JournalReadOutcome::End);
             }
         }
         faulty.room(None);
@@ -477,7 +477,7 @@ fn full_disk_pauses_writing_without_loss() {
         assert!(writer.back().group.is_none());
     }
     let (read, end) = all(&faulty);
-    assert_eq!((read, end.unwrap()), (wrote, ReadOutcome::End));
+    assert_eq!((read, end.unwrap()), (wrote, JournalReadOutcome::End));
 }
 
 #[test]
@@ -503,7 +503,7 @@ fn full_disk_within_a_group_writes_nothing_twice() {
         let (read, end) = all(&faulty);
         assert_eq!(
             (read, end.unwrap()),
-            (wrote, ReadOutcome::End),
+            (wrote, JournalReadOutcome::End),
             "room {room}, {first:?}"
         );
         assert_eq!(verify(&faulty, u64::MAX).damage, Vec::<String>::new());
@@ -607,7 +607,7 @@ let mut safe = 0;
         prop_assert!(read.len() >= safe, "{} of {safe}", read.len());
         prop_assert_eq!(&read[..], &wrote[..read.len()]);
         let (writer, found) = JournalWriter::open(disk(&faulty), options(segment_bytes, current)).unwrap();
-        prop_assert_eq!(found.cut.is_some(), matches!(end, Ok(ReadOutcome::Torn(_))));
+        prop_assert_eq!(found.cut.is_some(), matches!(end, Ok(JournalReadOutcome::Torn(_))));
         prop_assert_eq!(found.damage, None);
         let (again, end) = all(&faulty);
         prop_assert_eq!(&rows(&again), &read);
@@ -615,7 +615,7 @@ let mut safe = 0;
         // Writing continues.
         let at = writer.reached().get(&partition()).clone();
         let mut batch = driftless_core::model::ChangeBatch::unpooled();
-        batch.begin(&partition(), at, driftless_core::model::PositionStepping::Ordinal);
+        batch.begin(&partition(), at, driftless_core::model::PositionDerivation::Ordinal);
         batch.resume_at(place(9999));
         writer.append(&batch, 0).unwrap();
         writer.commit().unwrap();
@@ -635,7 +635,7 @@ let mut safe = 0;
         faulty.put(&name, bytes);
         prop_assert!(all(&faulty).0.len() <= 2);
         prop_assert!(list(&disk(&faulty)).is_ok());
-        let on_damage = if cut { OnDamage::Cut } else { OnDamage::Refuse };
+        let on_damage = if cut { JournalDamageAction::Cut } else { JournalDamageAction::Refuse };
         let opened = JournalWriter::open(disk(&faulty), JournalOptions { on_damage, ..options(1 << 20, None) });
         prop_assert!(opened.is_ok() || opened.is_err_and(|error| error.kind() != ErrorKind::Bug));
     }
@@ -667,11 +667,11 @@ impl JournalDisk for Meanwhile {
         self.happens("names", self.disk.names())
     }
 
-    fn create(&self, name: &str) -> std::io::Result<Box<dyn DiskFile>> {
+    fn create(&self, name: &str) -> std::io::Result<Box<dyn JournalDiskFile>> {
         self.disk.create(name)
     }
 
-    fn open(&self, name: &str) -> std::io::Result<Box<dyn DiskFile>> {
+    fn open(&self, name: &str) -> std::io::Result<Box<dyn JournalDiskFile>> {
         self.happens(name, self.disk.open(name))
     }
 
@@ -710,15 +710,15 @@ fn segment_that_begins_during_a_read_is_no_damage() {
             let mut batch = driftless_core::model::ChangeBatch::unpooled();
             reader.next(&mut batch, usize::MAX, u64::MAX).unwrap()
         };
-        assert_eq!(next(), ReadOutcome::Run, "{at}");
+        assert_eq!(next(), JournalReadOutcome::Run, "{at}");
         *meanwhile.act.lock().unwrap() = Some(Box::new(move || write(1)));
-        if next() == ReadOutcome::End {
-            assert_eq!(next(), ReadOutcome::Run, "{at}");
+        if next() == JournalReadOutcome::End {
+            assert_eq!(next(), JournalReadOutcome::Run, "{at}");
         }
         assert!(
             meanwhile.act.lock().unwrap().is_none(),
             "{at}: the write must happen during the read"
         );
-        assert_eq!(next(), ReadOutcome::End, "{at}");
+        assert_eq!(next(), JournalReadOutcome::End, "{at}");
     }
 }

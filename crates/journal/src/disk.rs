@@ -1,6 +1,6 @@
 //! The file system operations that the journal needs. Tests replace the disk with one in memory.
 //!
-//! [`LocalDisk`] is a folder on a real disk, with mode 0700 and files with mode 0600. A lock keeps a second writer out. A
+//! [`LocalJournalDisk`] is a folder on a real disk, with mode 0700 and files with mode 0600. A lock keeps a second writer out. A
 //! folder that other users can access is refused. The code relies only on what POSIX promises: a file's bytes are
 //! durable after `sync`, its name after `sync_names`.
 
@@ -23,9 +23,9 @@ pub trait JournalDisk: Send + Sync {
     /// Returns the names of all files.
     fn names(&self) -> io::Result<Vec<String>>;
     /// Creates the empty file `name`. Replaces an existing file of that name.
-    fn create(&self, name: &str) -> io::Result<Box<dyn DiskFile>>;
-    /// Opens the file `name` to read, overwrite or truncate it. A folder from [`LocalDisk::at`] allows only reading.
-    fn open(&self, name: &str) -> io::Result<Box<dyn DiskFile>>;
+    fn create(&self, name: &str) -> io::Result<Box<dyn JournalDiskFile>>;
+    /// Opens the file `name` to read, overwrite or truncate it. A folder from [`LocalJournalDisk::at`] allows only reading.
+    fn open(&self, name: &str) -> io::Result<Box<dyn JournalDiskFile>>;
     /// Renames the file `from` to `to`. Replaces an existing file of that name.
     fn rename(&self, from: &str, to: &str) -> io::Result<()>;
     /// Removes the file `name`.
@@ -41,7 +41,7 @@ pub trait JournalDisk: Send + Sync {
 }
 
 /// An open file of a [`JournalDisk`].
-pub trait DiskFile: Send {
+pub trait JournalDiskFile: Send {
     /// Returns the length of the file in bytes.
     fn length(&self) -> io::Result<u64>;
     /// Reads from the offset `at` into the buffer `into`, and fills the buffer unless the file ends. Returns how many
@@ -57,14 +57,14 @@ pub trait DiskFile: Send {
 
 /// A folder on a real disk.
 #[derive(Clone, Debug)]
-pub struct LocalDisk {
+pub struct LocalJournalDisk {
     path: PathBuf,
     /// Empty once it was released.
     lock: Option<Arc<Mutex<Option<File>>>>,
     is_durable: bool,
 }
 
-impl LocalDisk {
+impl LocalJournalDisk {
     /// Returns the folder at `path`, for reading only.
     pub fn at(path: &Path) -> Self {
         Self {
@@ -148,8 +148,8 @@ impl LocalDisk {
         })
     }
 
-    fn file(&self, options: &OpenOptions, name: &str) -> io::Result<Box<dyn DiskFile>> {
-        Ok(Box::new(FolderFile {
+    fn file(&self, options: &OpenOptions, name: &str) -> io::Result<Box<dyn JournalDiskFile>> {
+        Ok(Box::new(LocalJournalFile {
             file: options.open(self.path.join(name))?,
             is_durable: self.is_durable,
         }))
@@ -209,7 +209,7 @@ pub(crate) fn replace(disk: &dyn JournalDisk, name: &str, bytes: &[u8]) -> io::R
     disk.sync_names()
 }
 
-impl JournalDisk for LocalDisk {
+impl JournalDisk for LocalJournalDisk {
     fn names(&self) -> io::Result<Vec<String>> {
         let mut names = Vec::new();
         for entry in std::fs::read_dir(&self.path)? {
@@ -218,12 +218,12 @@ impl JournalDisk for LocalDisk {
         Ok(names)
     }
 
-    fn create(&self, name: &str) -> io::Result<Box<dyn DiskFile>> {
+    fn create(&self, name: &str) -> io::Result<Box<dyn JournalDiskFile>> {
         self.refuse_if_released()?;
         self.file(no_follow().write(true).create(true).truncate(true), name)
     }
 
-    fn open(&self, name: &str) -> io::Result<Box<dyn DiskFile>> {
+    fn open(&self, name: &str) -> io::Result<Box<dyn JournalDiskFile>> {
         self.file(
             no_follow().write(self.lock.is_some() && self.refuse_if_released().is_ok()),
             name,
@@ -255,12 +255,12 @@ impl JournalDisk for LocalDisk {
     }
 }
 
-struct FolderFile {
+struct LocalJournalFile {
     file: File,
     is_durable: bool,
 }
 
-impl DiskFile for FolderFile {
+impl JournalDiskFile for LocalJournalFile {
     fn length(&self) -> io::Result<u64> {
         Ok(self.file.metadata()?.len())
     }

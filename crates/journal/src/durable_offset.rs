@@ -16,7 +16,7 @@
 //! up to the durable offset.
 
 use crate::codec::{put, take};
-use crate::disk::{DiskFile, JournalDisk};
+use crate::disk::{JournalDisk, JournalDiskFile};
 
 const NAME: &str = "mark";
 const MAGIC: &[u8; 8] = b"driftmrk";
@@ -73,7 +73,7 @@ impl DurableOffset {
 
 /// The durable offset file, which a writer keeps open to overwrite it.
 #[derive(Default)]
-pub(crate) struct DurableOffsetFile(Option<Box<dyn DiskFile>>);
+pub(crate) struct DurableOffsetFile(Option<Box<dyn JournalDiskFile>>);
 
 impl DurableOffsetFile {
     /// Writes `durable_offset` into the file. Ignores errors: an old mark only names an earlier frame, which is durable

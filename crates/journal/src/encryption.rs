@@ -33,27 +33,27 @@ pub const KEY: usize = 32;
 
 /// A master key, from which the key of each segment is derived. Its bytes are never shown.
 #[derive(Clone)]
-pub struct JournalKey {
+pub struct JournalEncryptionKey {
     id: u64,
     extracted: Prk,
 }
 
 /// The length of a key's id: eight bytes. The id does not reveal the key.
-struct IdBytes;
+struct KeyIdLength;
 
-impl KeyType for IdBytes {
+impl KeyType for KeyIdLength {
     fn len(&self) -> usize {
         8
     }
 }
 
-impl JournalKey {
+impl JournalEncryptionKey {
     /// Creates a key from 32 random bytes.
     pub fn new(bytes: &[u8; KEY]) -> Self {
         let extracted = Salt::new(HKDF_SHA256, b"driftless journal 1").extract(bytes);
         let mut id = [0; 8];
         let drawn = extracted
-            .expand(&[b"id"], IdBytes)
+            .expand(&[b"id"], KeyIdLength)
             .and_then(|okm| okm.fill(&mut id));
         drawn.expect("HKDF must be able to give 8 bytes");
         Self {
@@ -85,18 +85,18 @@ impl JournalKey {
     }
 
     /// Returns the key of the segment whose head has these bytes.
-    pub(crate) fn of_segment(&self, head: &[u8]) -> SegmentKey {
+    pub(crate) fn of_segment(&self, head: &[u8]) -> SegmentEncryptionKey {
         let hash = digest(&SHA256, head);
         let info = [b"segment", hash.as_ref()];
         let okm = self
             .extracted
             .expand(&info, &AES_256_GCM)
             .expect("HKDF must be able to give 32 bytes");
-        SegmentKey(LessSafeKey::new(UnboundKey::from(okm)))
+        SegmentEncryptionKey(LessSafeKey::new(UnboundKey::from(okm)))
     }
 }
 
-impl fmt::Debug for JournalKey {
+impl fmt::Debug for JournalEncryptionKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Key({:016x})", self.id)
     }
@@ -105,8 +105,8 @@ impl fmt::Debug for JournalKey {
 /// The key that encrypts new segments, if any, and the keys of older segments.
 #[derive(Clone, Debug, Default)]
 pub struct JournalKeyring {
-    current: Option<JournalKey>,
-    old: BTreeMap<u64, JournalKey>,
+    current: Option<JournalEncryptionKey>,
+    old: BTreeMap<u64, JournalEncryptionKey>,
     /// Whether unencrypted segments are read although there is a key.
     pub(crate) reads_plain: bool,
 }
@@ -114,7 +114,7 @@ pub struct JournalKeyring {
 impl JournalKeyring {
     /// Creates a set of keys in which `current` encrypts new segments, and plain ones count as damage.
     /// `JournalKeyring::default()` leaves them unencrypted.
-    pub fn new(current: JournalKey) -> Self {
+    pub fn new(current: JournalEncryptionKey) -> Self {
         Self {
             current: Some(current),
             old: BTreeMap::new(),
@@ -124,7 +124,7 @@ impl JournalKeyring {
 
     /// Adds a key that encrypted older segments, so that these can be read.
     #[must_use]
-    pub fn with_old(mut self, key: JournalKey) -> Self {
+    pub fn with_old(mut self, key: JournalEncryptionKey) -> Self {
         self.old.insert(key.id, key);
         self
     }
@@ -137,7 +137,7 @@ impl JournalKeyring {
     }
 
     /// Returns the key that encrypts new segments, if any.
-    pub fn current(&self) -> Option<&JournalKey> {
+    pub fn current(&self) -> Option<&JournalEncryptionKey> {
         self.current.as_ref()
     }
 
@@ -145,7 +145,7 @@ impl JournalKeyring {
     ///
     /// # Errors
     /// Config, when the caller did not give that key.
-    pub(crate) fn find(&self, id: u64) -> Result<&JournalKey> {
+    pub(crate) fn find(&self, id: u64) -> Result<&JournalEncryptionKey> {
         let current = self.current.as_ref().filter(|key| key.id == id);
         current.or_else(|| self.old.get(&id)).ok_or_else(|| {
             Error::config(format!(
@@ -156,9 +156,9 @@ impl JournalKeyring {
     }
 }
 
-pub(crate) struct SegmentKey(LessSafeKey);
+pub(crate) struct SegmentEncryptionKey(LessSafeKey);
 
-impl SegmentKey {
+impl SegmentEncryptionKey {
     fn nonce(sequence: u64) -> Nonce {
         let mut bytes = [0; 12];
         bytes[4..].copy_from_slice(&sequence.to_le_bytes());
@@ -197,13 +197,13 @@ mod tests {
 
     #[test]
     fn sealed_frame_opens_only_unchanged_and_in_its_place() {
-        let key = JournalKey::new(&[7; KEY]);
+        let key = JournalEncryptionKey::new(&[7; KEY]);
         let mut sealed = b"a secret".to_vec();
         let tag = key.of_segment(b"one").seal(5, b"head", &mut sealed);
         sealed.extend_from_slice(&tag);
         assert_eq!(sealed.len(), 8 + TAG);
         assert!(!sealed.windows(6).any(|w| w == b"secret"));
-        let open = |segment: &[u8], sequence, head: &[u8], key: &JournalKey| {
+        let open = |segment: &[u8], sequence, head: &[u8], key: &JournalEncryptionKey| {
             key.of_segment(segment)
                 .open(sequence, head, &mut sealed.clone())
                 .map(|plain| plain.to_vec())
@@ -219,15 +219,15 @@ mod tests {
         );
         assert!(open(b"one", 5, b"Head", &key).is_none(), "another head");
         assert!(
-            open(b"one", 5, b"head", &JournalKey::new(&[8; KEY])).is_none(),
+            open(b"one", 5, b"head", &JournalEncryptionKey::new(&[8; KEY])).is_none(),
             "another key"
         );
     }
 
     #[test]
     fn debug_hides_keys_and_errors_name_the_missing_one() {
-        let new = JournalKey::new(&[0x41; KEY]);
-        let old = JournalKey::new(&[0x42; KEY]);
+        let new = JournalEncryptionKey::new(&[0x41; KEY]);
+        let old = JournalEncryptionKey::new(&[0x42; KEY]);
         let keys = JournalKeyring::new(new.clone()).with_old(old.clone());
         let shown = format!("{keys:?}");
         assert!(
@@ -236,7 +236,7 @@ mod tests {
         );
         assert_eq!(keys.find(new.id()).unwrap().id(), new.id());
         assert_eq!(keys.find(old.id()).unwrap().id(), old.id());
-        let other = JournalKey::new(&[1; KEY]).id();
+        let other = JournalEncryptionKey::new(&[1; KEY]).id();
         assert!(
             keys.find(other)
                 .unwrap_err()
@@ -251,7 +251,7 @@ mod tests {
         let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
         // The output of coreutils' `base64` for the same bytes.
         let base64 = "+gMMFR4nMDlCS1RdZm94gYqTnKWut8DJ0tvk7fb/CBE=";
-        let id = JournalKey::new(&bytes).id();
+        let id = JournalEncryptionKey::new(&bytes).id();
         let urlsafe = base64.replace('+', "-").replace('/', "_");
         for text in [
             &hex,
@@ -261,7 +261,11 @@ mod tests {
             &urlsafe,
             &format!(" {hex}\n"),
         ] {
-            assert_eq!(JournalKey::parse(text).unwrap().id(), id, "{text}");
+            assert_eq!(
+                JournalEncryptionKey::parse(text).unwrap().id(),
+                id,
+                "{text}"
+            );
         }
         for text in [
             "",
@@ -271,7 +275,7 @@ mod tests {
             &base64[1..],
             "+gMMFR4nMDlCS1RdZm94gYqTnKWut8DJ0tvk7fb/CBF=",
         ] {
-            let error = JournalKey::parse(text).unwrap_err().to_string();
+            let error = JournalEncryptionKey::parse(text).unwrap_err().to_string();
             assert!(
                 !error.contains("planted") && error.contains("hexadecimal"),
                 "{error}"

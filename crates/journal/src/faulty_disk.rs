@@ -6,7 +6,7 @@ use std::ops::Range;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::time::Duration;
 
-use crate::disk::{DiskFile, JournalDisk};
+use crate::disk::{JournalDisk, JournalDiskFile};
 
 /// What a file holds now, and what a power loss leaves of it.
 #[derive(Clone, Default)]
@@ -28,7 +28,7 @@ impl SimulatedFileContent {
 }
 
 #[derive(Default)]
-struct DiskState {
+struct SimulatedDiskState {
     names: BTreeMap<String, usize>,
     durable_names: BTreeMap<String, usize>,
     files: Vec<SimulatedFileContent>,
@@ -51,7 +51,7 @@ struct DiskState {
     log: Vec<String>,
 }
 
-impl DiskState {
+impl SimulatedDiskState {
     /// Removes the name of a file, and frees the file's space.
     fn drop_name(&mut self, name: &str) -> Option<usize> {
         let file = self.names.remove(name)?;
@@ -61,7 +61,7 @@ impl DiskState {
 }
 
 #[derive(Clone, Default)]
-pub(crate) struct FaultyDisk(Arc<(Mutex<DiskState>, Condvar)>);
+pub(crate) struct FaultyDisk(Arc<(Mutex<SimulatedDiskState>, Condvar)>);
 
 struct FaultyFile {
     disk: FaultyDisk,
@@ -70,7 +70,7 @@ struct FaultyFile {
 }
 
 impl FaultyDisk {
-    fn state(&self) -> MutexGuard<'_, DiskState> {
+    fn state(&self) -> MutexGuard<'_, SimulatedDiskState> {
         self.0
             .0
             .lock()
@@ -203,7 +203,7 @@ impl JournalDisk for FaultyDisk {
         Ok(names)
     }
 
-    fn create(&self, name: &str) -> io::Result<Box<dyn DiskFile>> {
+    fn create(&self, name: &str) -> io::Result<Box<dyn JournalDiskFile>> {
         let mut state = self.state();
         state.drop_name(name);
         state.files.push(SimulatedFileContent::default());
@@ -216,7 +216,7 @@ impl JournalDisk for FaultyDisk {
         }))
     }
 
-    fn open(&self, name: &str) -> io::Result<Box<dyn DiskFile>> {
+    fn open(&self, name: &str) -> io::Result<Box<dyn JournalDiskFile>> {
         let file = self
             .state()
             .names
@@ -258,7 +258,7 @@ impl JournalDisk for FaultyDisk {
     }
 }
 
-impl DiskFile for FaultyFile {
+impl JournalDiskFile for FaultyFile {
     fn length(&self) -> io::Result<u64> {
         Ok(self.disk.state().files[self.file].now.len() as u64)
     }

@@ -68,7 +68,7 @@ pub type SegmentSalt = [u8; 16];
 
 /// The header of a segment file, which comes before the frames.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct SegmentHead {
+pub(crate) struct SegmentHeader {
     /// What the journal was captured from: the name of the source's backend. All segments of a folder have the same
     /// lineage.
     pub lineage: String,
@@ -86,7 +86,7 @@ pub(crate) struct SegmentHead {
 
 /// Why the head of a segment cannot be read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum BadHead {
+pub(crate) enum SegmentHeaderError {
     /// The file ends inside the head.
     Short,
     /// The bytes are not what was written.
@@ -95,7 +95,7 @@ pub(crate) enum BadHead {
     Version(u16),
 }
 
-impl SegmentHead {
+impl SegmentHeader {
     /// Returns the bytes of the head.
     ///
     /// # Errors
@@ -136,7 +136,7 @@ impl SegmentHead {
     ///
     /// # Errors
     /// What is wrong with the head.
-    pub(crate) fn decode(bytes: &[u8]) -> Result<(Self, usize), BadHead> {
+    pub(crate) fn decode(bytes: &[u8]) -> Result<(Self, usize), SegmentHeaderError> {
         type Fields = (
             [u8; 8],
             u16,
@@ -149,27 +149,27 @@ impl SegmentHead {
             SegmentSalt,
             u32,
         );
-        let mut fixed = bytes.get(..FIXED).ok_or(BadHead::Short)?;
+        let mut fixed = bytes.get(..FIXED).ok_or(SegmentHeaderError::Short)?;
         let (magic, version, flags, length, first, made, key, salt, previous, sum) =
-            take::<Fields>(&mut fixed).map_err(|_| BadHead::Damaged)?;
+            take::<Fields>(&mut fixed).map_err(|_| SegmentHeaderError::Damaged)?;
         let length = length as usize;
         if magic != *MAGIC || sum != crc32c::crc32c(&bytes[..FIXED - 4]) {
-            return Err(BadHead::Damaged);
+            return Err(SegmentHeaderError::Damaged);
         }
         if version != VERSION {
-            return Err(BadHead::Version(version));
+            return Err(SegmentHeaderError::Version(version));
         }
         if flags > ENCRYPTED || length > LINEAGE_MAX || first == 0 {
-            return Err(BadHead::Damaged);
+            return Err(SegmentHeaderError::Damaged);
         }
         let end = FIXED + length + 4;
-        let rest = bytes.get(FIXED..end).ok_or(BadHead::Short)?;
+        let rest = bytes.get(FIXED..end).ok_or(SegmentHeaderError::Short)?;
         let (lineage, sum) = rest.split_at(length);
         if sum != salted(&salt, lineage).to_le_bytes() {
-            return Err(BadHead::Damaged);
+            return Err(SegmentHeaderError::Damaged);
         }
         let lineage = std::str::from_utf8(lineage)
-            .map_err(|_| BadHead::Damaged)?
+            .map_err(|_| SegmentHeaderError::Damaged)?
             .to_owned();
         let key = (flags & ENCRYPTED != 0).then_some(key);
         Ok((
@@ -188,7 +188,7 @@ impl SegmentHead {
 
 /// The header of a frame, which comes before the payload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
-pub(crate) struct FrameHead {
+pub(crate) struct FrameHeader {
     /// Size of the payload in the file, in bytes.
     pub length: u32,
     /// Size of the records after decryption and unpacking, in bytes.
@@ -207,7 +207,7 @@ pub(crate) struct FrameHead {
     pub sum: u32,
 }
 
-impl FrameHead {
+impl FrameHeader {
     /// Returns the part of the head that encryption authenticates: all but the checksums.
     pub(crate) fn sealed_part(&self) -> [u8; FRAME - 8] {
         let mut out = [0; FRAME - 8];
@@ -295,8 +295,8 @@ mod tests {
 
     use super::*;
 
-    fn head() -> SegmentHead {
-        SegmentHead {
+    fn head() -> SegmentHeader {
+        SegmentHeader {
             lineage: "state pg/7/1/s".into(),
             first: 7,
             made: 1_700_000_000_000_000,
@@ -306,8 +306,8 @@ mod tests {
         }
     }
 
-    fn frame() -> FrameHead {
-        FrameHead {
+    fn frame() -> FrameHeader {
+        FrameHeader {
             length: 3,
             records: 9,
             packed: true,
@@ -315,18 +315,21 @@ mod tests {
             settled: 7,
             earliest: 5,
             latest: 6,
-            ..FrameHead::default()
+            ..FrameHeader::default()
         }
     }
 
     #[test]
     fn heads_survive_a_round_trip() {
         let bytes = head().encode().unwrap();
-        assert_eq!(SegmentHead::decode(&bytes).unwrap(), (head(), bytes.len()));
-        let bytes = frame().encode(&[9; 16]);
-        assert_eq!(FrameHead::decode(&bytes, &[9; 16]), Some(frame()));
         assert_eq!(
-            FrameHead::decode(&bytes, &[8; 16]),
+            SegmentHeader::decode(&bytes).unwrap(),
+            (head(), bytes.len())
+        );
+        let bytes = frame().encode(&[9; 16]);
+        assert_eq!(FrameHeader::decode(&bytes, &[9; 16]), Some(frame()));
+        assert_eq!(
+            FrameHeader::decode(&bytes, &[8; 16]),
             None,
             "a frame of another segment is not accepted"
         );
@@ -338,13 +341,13 @@ mod tests {
         for bit in 0..bytes.len() * 8 {
             let mut flipped = bytes.clone();
             flipped[bit / 8] ^= 1 << (bit % 8);
-            assert!(SegmentHead::decode(&flipped).is_err(), "bit {bit}");
+            assert!(SegmentHeader::decode(&flipped).is_err(), "bit {bit}");
         }
         let bytes = frame().encode(&[9; 16]);
         for bit in 0..bytes.len() * 8 {
             let mut flipped = bytes;
             flipped[bit / 8] ^= 1 << (bit % 8);
-            assert_eq!(FrameHead::decode(&flipped, &[9; 16]), None, "bit {bit}");
+            assert_eq!(FrameHeader::decode(&flipped, &[9; 16]), None, "bit {bit}");
         }
     }
 
@@ -352,7 +355,10 @@ mod tests {
     fn truncated_head_is_reported_as_short() {
         let bytes = head().encode().unwrap();
         for length in 0..bytes.len() {
-            assert_eq!(SegmentHead::decode(&bytes[..length]), Err(BadHead::Short));
+            assert_eq!(
+                SegmentHeader::decode(&bytes[..length]),
+                Err(SegmentHeaderError::Short)
+            );
         }
     }
 
@@ -373,8 +379,8 @@ mod tests {
     proptest! {
         #[test]
         fn arbitrary_bytes_do_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
-            prop_assert!(SegmentHead::decode(&bytes).is_err());
-            prop_assert_eq!(FrameHead::decode(&bytes, &[0; 16]), None);
+            prop_assert!(SegmentHeader::decode(&bytes).is_err());
+            prop_assert_eq!(FrameHeader::decode(&bytes, &[0; 16]), None);
         }
     }
 }

@@ -6,8 +6,8 @@
 use driftless_core::error::{Error, Result};
 use zstd::bulk::{Compressor, Decompressor};
 
-use crate::encryption::{JournalKeyring, SegmentKey, TAG};
-use crate::format::{FRAME, FrameHead, RECORDS_MAX, SegmentHead, SegmentSalt, salted};
+use crate::encryption::{JournalKeyring, SegmentEncryptionKey, TAG};
+use crate::format::{FRAME, FrameHeader, RECORDS_MAX, SegmentHeader, SegmentSalt, salted};
 
 /// LIMIT: the smallest frame to pack, in bytes of records. Below that, compression costs more than it saves.
 const PACK_MIN: usize = 256;
@@ -21,7 +21,7 @@ const RATIO_MAX: usize = 32 << 10;
 /// Turns records into the frames of one segment.
 pub(crate) struct FrameEncoder {
     salt: SegmentSalt,
-    key: Option<SegmentKey>,
+    key: Option<SegmentEncryptionKey>,
     packer: Compressor<'static>,
     pause: u32,
 }
@@ -31,7 +31,7 @@ impl FrameEncoder {
     ///
     /// # Errors
     /// Config, when the caller did not give the key that the head names.
-    pub(crate) fn new(head: &SegmentHead, bytes: &[u8], keys: &JournalKeyring) -> Result<Self> {
+    pub(crate) fn new(head: &SegmentHeader, bytes: &[u8], keys: &JournalKeyring) -> Result<Self> {
         let key = head
             .key
             .map(|id| keys.find(id))
@@ -51,7 +51,7 @@ impl FrameEncoder {
     pub(crate) fn seal(
         &mut self,
         records: &[u8],
-        mut head: FrameHead,
+        mut head: FrameHeader,
         pack: bool,
         out: &mut Vec<u8>,
     ) {
@@ -94,8 +94,8 @@ impl FrameEncoder {
 
 /// Turns the frames of one segment back into records: checks, decrypts and unpacks them.
 pub(crate) struct FrameDecoder {
-    head: SegmentHead,
-    key: Option<SegmentKey>,
+    head: SegmentHeader,
+    key: Option<SegmentEncryptionKey>,
     unpacker: Decompressor<'static>,
 }
 
@@ -104,7 +104,7 @@ impl FrameDecoder {
     ///
     /// # Errors
     /// Config, when the caller did not give the key that the head names.
-    pub(crate) fn new(head: SegmentHead, bytes: &[u8], keys: &JournalKeyring) -> Result<Self> {
+    pub(crate) fn new(head: SegmentHeader, bytes: &[u8], keys: &JournalKeyring) -> Result<Self> {
         let key = head
             .key
             .map(|id| keys.find(id))
@@ -118,13 +118,18 @@ impl FrameDecoder {
         })
     }
 
-    pub(crate) fn head(&self) -> &SegmentHead {
+    pub(crate) fn head(&self) -> &SegmentHeader {
         &self.head
     }
 
     /// Replaces the contents of `out` with the records of the frame that has this `head` and `payload`. Returns false
     /// if the payload is not what was written. Decrypts in place, so `payload` is useless afterwards.
-    pub(crate) fn open(&mut self, head: &FrameHead, payload: &mut [u8], out: &mut Vec<u8>) -> bool {
+    pub(crate) fn open(
+        &mut self,
+        head: &FrameHeader,
+        payload: &mut [u8],
+        out: &mut Vec<u8>,
+    ) -> bool {
         out.clear();
         if payload.len() != head.length as usize || salted(&self.head.salt, payload) != head.sum {
             return false;
@@ -160,15 +165,15 @@ fn failed(verb: &str, error: std::io::Error) -> Error {
 mod tests {
     use proptest::prelude::*;
 
-    use super::super::encryption::{JournalKey, KEY};
+    use super::super::encryption::{JournalEncryptionKey, KEY};
     use super::*;
 
     /// Seals records into a frame and opens it again. Returns the frame, its head, and the opened records.
-    fn through(records: &[u8], key: bool, pack: bool) -> (Vec<u8>, FrameHead, Vec<u8>) {
-        let key = key.then(|| JournalKey::new(&[7; KEY]));
-        let id = key.as_ref().map(JournalKey::id);
+    fn through(records: &[u8], key: bool, pack: bool) -> (Vec<u8>, FrameHeader, Vec<u8>) {
+        let key = key.then(|| JournalEncryptionKey::new(&[7; KEY]));
+        let id = key.as_ref().map(JournalEncryptionKey::id);
         let keys = key.map_or_else(JournalKeyring::default, JournalKeyring::new);
-        let head = SegmentHead {
+        let head = SegmentHeader {
             lineage: "l".into(),
             first: 1,
             made: 0,
@@ -181,15 +186,15 @@ mod tests {
         let mut sealer = FrameEncoder::new(&head, &bytes, &keys).unwrap();
         sealer.seal(
             records,
-            FrameHead {
+            FrameHeader {
                 sequence: 5,
                 settled: 4,
-                ..FrameHead::default()
+                ..FrameHeader::default()
             },
             pack,
             &mut out,
         );
-        let frame = FrameHead::decode(&out, &head.salt).unwrap();
+        let frame = FrameHeader::decode(&out, &head.salt).unwrap();
         let mut opener = FrameDecoder::new(head, &bytes, &keys).unwrap();
         let mut back = Vec::new();
         assert!(opener.open(&frame, &mut out[FRAME..].to_vec(), &mut back));

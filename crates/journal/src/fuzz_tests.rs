@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use driftless_core::error::{Error, ErrorKind};
 use driftless_core::model::{
-    ChangeBatch, ChangeOp, PartitionId, Position, PositionStepping, SourceTable,
+    ChangeBatch, ChangeOp, PartitionId, Position, PositionDerivation, SourceTable,
 };
 
 use crate::faulty_disk::FaultyDisk;
@@ -35,11 +35,11 @@ impl Dice {
 
 /// Adds what a reader returned to `out`, one line for each change, mark and note. So the lines do not depend on how
 /// changes are cut into batches.
-fn lines(out: &mut Vec<String>, given: &ReadOutcome, batch: &ChangeBatch) {
+fn lines(out: &mut Vec<String>, given: &JournalReadOutcome, batch: &ChangeBatch) {
     match given {
-        ReadOutcome::Note(note) => out.push(format!("{note:?}")),
-        ReadOutcome::End | ReadOutcome::Torn(_) => {}
-        ReadOutcome::Run | ReadOutcome::Page(_) => {
+        JournalReadOutcome::Note(note) => out.push(format!("{note:?}")),
+        JournalReadOutcome::End | JournalReadOutcome::Torn(_) => {}
+        JournalReadOutcome::Run | JournalReadOutcome::Page(_) => {
             for index in 0..=batch.len() {
                 for point in batch
                     .resume_points()
@@ -93,7 +93,7 @@ fn batch(dice: &mut Dice, number: usize, at: Position) -> ChangeBatch {
     batch.begin(
         &PartitionId::new(format!("p{number}")),
         at,
-        PositionStepping::Ordinal,
+        PositionDerivation::Ordinal,
     );
     for _ in 0..dice.roll(6) {
         let name = format!("t{}", dice.roll(3));
@@ -161,7 +161,7 @@ fn write(dice: &mut Dice) -> History {
             0..10 => {
                 let batch = batch(dice, number, writer.reached().get(&partition).clone());
                 writer.append(&batch, 0).unwrap();
-                lines(&mut wrote, &ReadOutcome::Run, &batch);
+                lines(&mut wrote, &JournalReadOutcome::Run, &batch);
             }
             10 => {
                 let head = writer.reached();
@@ -169,7 +169,7 @@ fn write(dice: &mut Dice) -> History {
                 snapshot = Some(id);
                 lines(
                     &mut wrote,
-                    &ReadOutcome::Note(JournalNote::Began {
+                    &JournalReadOutcome::Note(JournalEventRecord::Began {
                         snapshot: id,
                         at: 5,
                         head,
@@ -180,15 +180,15 @@ fn write(dice: &mut Dice) -> History {
             11 | 12 if snapshot.is_some() => {
                 let id = snapshot.unwrap();
                 let mut batch = batch(dice, 9, Position::Start);
-                batch.steps = PositionStepping::Key;
+                batch.steps = PositionDerivation::Key;
                 writer.append_page(id, &batch, 0).unwrap();
-                lines(&mut wrote, &ReadOutcome::Page(id), &batch);
+                lines(&mut wrote, &JournalReadOutcome::Page(id), &batch);
             }
             13 if snapshot.is_some() => {
                 let id = snapshot.take().unwrap();
                 let head = writer.reached();
                 writer.end_snapshot(id, &head, true, 6).unwrap();
-                let note = JournalNote::Ended {
+                let note = JournalEventRecord::Ended {
                     snapshot: id,
                     at: 6,
                     whole: true,
@@ -196,7 +196,7 @@ fn write(dice: &mut Dice) -> History {
                 };
                 lines(
                     &mut wrote,
-                    &ReadOutcome::Note(note),
+                    &JournalReadOutcome::Note(note),
                     &ChangeBatch::unpooled(),
                 );
             }
@@ -206,14 +206,14 @@ fn write(dice: &mut Dice) -> History {
                     .collect();
                 writer.gap(&[partition], "by chance", 7).unwrap();
                 snapshot = None;
-                let note = JournalNote::Gap {
+                let note = JournalEventRecord::Gap {
                     at: 7,
                     why: "by chance".into(),
                     lost,
                 };
                 lines(
                     &mut wrote,
-                    &ReadOutcome::Note(note),
+                    &JournalReadOutcome::Note(note),
                     &ChangeBatch::unpooled(),
                 );
             }
@@ -253,12 +253,17 @@ fn write(dice: &mut Dice) -> History {
 }
 
 /// Returns everything that `reader` still returns, as lines, and how it ended.
-fn read(mut reader: JournalReader, dice: &mut Dice) -> (Vec<String>, Result<ReadOutcome, Error>) {
+fn read(
+    mut reader: JournalReader,
+    dice: &mut Dice,
+) -> (Vec<String>, Result<JournalReadOutcome, Error>) {
     let mut out = Vec::new();
     loop {
         let mut batch = ChangeBatch::unpooled();
         match reader.next(&mut batch, dice.roll(200), u64::MAX) {
-            Ok(given) if !matches!(given, ReadOutcome::End | ReadOutcome::Torn(_)) => {
+            Ok(given)
+                if !matches!(given, JournalReadOutcome::End | JournalReadOutcome::Torn(_)) =>
+            {
                 lines(&mut out, &given, &batch)
             }
             end => return (out, end),
@@ -274,7 +279,7 @@ fn starts(history: &History) -> BTreeMap<u64, usize> {
     loop {
         let mut batch = ChangeBatch::unpooled();
         match reader.next(&mut batch, usize::MAX, u64::MAX).unwrap() {
-            ReadOutcome::End | ReadOutcome::Torn(_) => break,
+            JournalReadOutcome::End | JournalReadOutcome::Torn(_) => break,
             given => {
                 let before = out.len();
                 lines(&mut out, &given, &batch);
@@ -448,7 +453,7 @@ fn reopen(history: &History, disk: &FaultyDisk, starts: &BTreeMap<u64, usize>, d
         assert_eq!(error.kind(), ErrorKind::Corrupt, "{error}");
     }
     let cut = JournalOptions {
-        on_damage: OnDamage::Cut,
+        on_damage: JournalDamageAction::Cut,
         ..options()
     };
     let (writer, found) = JournalWriter::open(Arc::clone(&handle), cut).unwrap();
@@ -456,13 +461,13 @@ fn reopen(history: &History, disk: &FaultyDisk, starts: &BTreeMap<u64, usize>, d
     more.begin(
         &PartitionId::new("p77"),
         Position::Start,
-        PositionStepping::Ordinal,
+        PositionDerivation::Ordinal,
     );
     more.resume_at(Position::at("1"));
     writer.append(&more, 0).unwrap();
     writer.commit().unwrap();
     let mut added = Vec::new();
-    lines(&mut added, &ReadOutcome::Run, &more);
+    lines(&mut added, &JournalReadOutcome::Run, &more);
     let oldest = segments(disk).unwrap()[0];
     let (given, end) = read(
         JournalReader::at_beginning(handle, keys(None)).unwrap(),
@@ -475,7 +480,7 @@ fn reopen(history: &History, disk: &FaultyDisk, starts: &BTreeMap<u64, usize>, d
     match end {
         Ok(end) => {
             let last = starts.get(&(found.last + 1)).copied().unwrap_or(start);
-            assert_eq!(end, ReadOutcome::End);
+            assert_eq!(end, JournalReadOutcome::End);
             assert!(
                 given == [&history.wrote[start..last.max(start)], &added[..]].concat(),
                 "up to {}",

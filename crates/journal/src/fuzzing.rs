@@ -3,16 +3,16 @@
 use std::sync::Arc;
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{ChangeBatch, Checkpoint, PartitionId, Position, PositionStepping};
+use driftless_core::model::{ChangeBatch, Checkpoint, PartitionId, Position, PositionDerivation};
 
-use crate::batch_pieces::BatchPiece;
+use crate::batch_pieces::BatchSubrange;
 use crate::faulty_disk::FaultyDisk;
-use crate::format::{FIXED, FRAME, FrameHead, SegmentHead, SegmentSalt, salted, segment_name};
+use crate::format::{FIXED, FRAME, FrameHeader, SegmentHeader, SegmentSalt, salted, segment_name};
 use crate::frame::FrameEncoder;
-use crate::records::{self, CommitTimeRange, DefinedTables, JournalRecord};
+use crate::records::{self, CommitTimeRange, JournalRecord, SegmentTableRegistry};
 use crate::{
-    JournalDisk, JournalKey, JournalKeyring, JournalNote, JournalOptions, JournalReader,
-    JournalWriter, KEY, OnDamage, ReadOutcome,
+    JournalDamageAction, JournalDisk, JournalEncryptionKey, JournalEventRecord, JournalKeyring,
+    JournalOptions, JournalReadOutcome, JournalReader, JournalWriter, KEY,
 };
 
 const LINEAGE: &str = "fuzz";
@@ -41,7 +41,7 @@ pub fn memory_disk() -> Arc<dyn JournalDisk> {
 pub fn journal_frames(input: &[u8]) -> Result<()> {
     let (letter, files) = input.split_first().unwrap_or((&0, &[]));
     let keys = match letter {
-        b'e' => JournalKeyring::new(JournalKey::new(&[7; KEY])),
+        b'e' => JournalKeyring::new(JournalEncryptionKey::new(&[7; KEY])),
         _ => JournalKeyring::default(),
     };
 
@@ -133,13 +133,13 @@ fn repair(file: &mut Vec<u8>) {
 /// Returns the segment that a writer with `keys` makes of the same records; `None` without a key or sound heads.
 fn encrypted(segment: &[u8], keys: &JournalKeyring) -> Option<Vec<u8>> {
     let key = keys.current()?;
-    let (mut head, length) = SegmentHead::decode(segment).ok()?;
+    let (mut head, length) = SegmentHeader::decode(segment).ok()?;
     head.key = Some(key.id());
 
     let mut out = head.encode().ok()?;
     let mut encoder = FrameEncoder::new(&head, &out, keys).ok()?;
     for frame in split_before(&segment[length..], b"dlf1") {
-        let frame_head = FrameHead::decode(frame, &head.salt)?;
+        let frame_head = FrameHeader::decode(frame, &head.salt)?;
         encoder.seal(&frame[FRAME..], frame_head, true, &mut out);
     }
     Some(out)
@@ -152,9 +152,9 @@ fn read_and_seek(disk: &Arc<dyn JournalDisk>, keys: &JournalKeyring) -> Result<(
     loop {
         let mut batch = ChangeBatch::unpooled();
         match reader.next(&mut batch, FILL, u64::MAX)? {
-            ReadOutcome::Run | ReadOutcome::Page(_) => check_run_round_trip(&batch),
-            ReadOutcome::Note(note) => check_note_round_trip(&note),
-            ReadOutcome::End | ReadOutcome::Torn(_) => break,
+            JournalReadOutcome::Run | JournalReadOutcome::Page(_) => check_run_round_trip(&batch),
+            JournalReadOutcome::Note(note) => check_note_round_trip(&note),
+            JournalReadOutcome::End | JournalReadOutcome::Torn(_) => break,
         }
         passed.push((
             reader.sequence(),
@@ -192,17 +192,20 @@ fn read_and_seek(disk: &Arc<dyn JournalDisk>, keys: &JournalKeyring) -> Result<(
     loop {
         reader.skip_heartbeats(u64::MAX, |_| true);
         let outcome = reader.next(&mut ChangeBatch::unpooled(), usize::MAX, u64::MAX)?;
-        if matches!(outcome, ReadOutcome::End | ReadOutcome::Torn(_)) {
+        if matches!(
+            outcome,
+            JournalReadOutcome::End | JournalReadOutcome::Torn(_)
+        ) {
             return Ok(());
         }
     }
 }
 
-fn check_note_round_trip(note: &JournalNote) {
+fn check_note_round_trip(note: &JournalEventRecord) {
     let mut bytes = Vec::new();
     records::encode_note(&mut bytes, note);
 
-    let again = records::decode(&bytes, &mut 0, &mut DefinedTables::default());
+    let again = records::decode(&bytes, &mut 0, &mut SegmentTableRegistry::default());
     assert!(matches!(again, Ok(JournalRecord::Note(again)) if again == *note));
 }
 
@@ -210,16 +213,16 @@ fn check_run_round_trip(batch: &ChangeBatch) {
     let mut bytes = Vec::new();
     let written = records::encode_run(
         &mut bytes,
-        &mut DefinedTables::default(),
+        &mut SegmentTableRegistry::default(),
         &mut CommitTimeRange::default(),
         None,
         batch,
-        &BatchPiece::whole(batch),
+        &BatchSubrange::whole(batch),
     );
     written.expect("a run that was read must be writable");
 
     let mut used = 0;
-    let mut tables = DefinedTables::default();
+    let mut tables = SegmentTableRegistry::default();
     let Ok(JournalRecord::Run(mut run)) = records::decode(&bytes, &mut used, &mut tables) else {
         panic!("a written run must be readable");
     };
@@ -246,7 +249,7 @@ fn check_run_round_trip(batch: &ChangeBatch) {
 fn continue_writing(disk: Arc<dyn JournalDisk>, keys: JournalKeyring) -> Result<()> {
     let options = JournalOptions {
         keys,
-        on_damage: OnDamage::Cut,
+        on_damage: JournalDamageAction::Cut,
         salt: Box::new(SegmentSalt::default),
         ..JournalOptions::new(LINEAGE)
     };
@@ -256,7 +259,7 @@ fn continue_writing(disk: Arc<dyn JournalDisk>, keys: JournalKeyring) -> Result<
     batch.begin(
         &PartitionId::new("next"),
         Position::Start,
-        PositionStepping::Ordinal,
+        PositionDerivation::Ordinal,
     );
     batch.resume_at(Position::at("1"));
     writer.append(&batch, 0)?;

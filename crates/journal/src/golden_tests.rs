@@ -49,7 +49,9 @@ fn sample(faulty: &FaultyDisk, options: JournalOptions) {
     writer.use_keys(keys(None)).unwrap();
     writer.append(&one(91), 19).unwrap();
     writer.commit().unwrap();
-    ReaderCursor::new("sink/one", 3, 20).write(faulty).unwrap();
+    JournalReaderCursor::new("sink/one", 3, 20)
+        .write(faulty)
+        .unwrap();
 }
 
 /// Returns all files on the disk as text, in lines of 32 bytes.
@@ -94,16 +96,16 @@ fn files(text: &str) -> FaultyDisk {
 fn judge(golden: &str, made: &FaultyDisk) {
     let old = files(golden);
     let (wrote, end) = all(made);
-    assert_eq!(end.unwrap(), ReadOutcome::End);
+    assert_eq!(end.unwrap(), JournalReadOutcome::End);
     let (read, end) = all(&old);
-    assert_eq!((read, end.unwrap()), (wrote, ReadOutcome::End));
+    assert_eq!((read, end.unwrap()), (wrote, JournalReadOutcome::End));
     assert_eq!(
         verify(&old, JournalReader::settled(&old)).damage,
         Vec::<String>::new()
     );
     assert_eq!(
-        ReaderCursor::all(&old).unwrap(),
-        ReaderCursor::all(made).unwrap()
+        JournalReaderCursor::all(&old).unwrap(),
+        JournalReaderCursor::all(made).unwrap()
     );
     // A writer can continue the old journal, whose last segment is plain.
     let more = simple(&old, 1, options(1 << 20, None));

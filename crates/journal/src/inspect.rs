@@ -11,7 +11,7 @@ use jiff::Timestamp;
 use crate::disk::JournalDisk;
 use crate::encryption::JournalKeyring;
 use crate::format::segment_name;
-use crate::reader::{JournalReader, ReadOutcome};
+use crate::reader::{JournalReadOutcome, JournalReader};
 use crate::segment_reader::{SegmentReadResult, SegmentReader, head_of, segment_size, segments};
 
 /// LIMIT: a run is read in pieces of about this many bytes.
@@ -153,17 +153,17 @@ pub(crate) fn verify_through(
         let mut end = read(&mut reader, &mut found, through);
         // If the mark file has changed, a writer is at work, and later frames may be half written.
         let is_idle = || JournalReader::settled(&**disk) == through;
-        if read_beyond && matches!(end, Ok(ReadOutcome::End)) && is_idle() {
+        if read_beyond && matches!(end, Ok(JournalReadOutcome::End)) && is_idle() {
             let more = read(&mut reader, &mut found, u64::MAX);
             end = if more.is_err() && !is_idle() {
-                Ok(ReadOutcome::End)
+                Ok(JournalReadOutcome::End)
             } else {
                 more
             };
         }
         found.frames += (reader.sequence() + 1).saturating_sub(at);
         match end {
-            Ok(ReadOutcome::Torn(_)) => found.torn = true,
+            Ok(JournalReadOutcome::Torn(_)) => found.torn = true,
             Ok(_) => {}
             Err(error) if matches!(error.kind(), ErrorKind::Corrupt | ErrorKind::PositionLost) => {
                 let all = segments(&**disk)?;
@@ -192,14 +192,14 @@ fn read(
     reader: &mut JournalReader,
     found: &mut JournalVerifyReport,
     through: u64,
-) -> Result<ReadOutcome> {
+) -> Result<JournalReadOutcome> {
     loop {
         let mut batch = ChangeBatch::unpooled();
         match reader.next(&mut batch, FILL, through)? {
-            ReadOutcome::Run => found.changes += batch.len() as u64,
-            ReadOutcome::Page(_) => found.items += batch.len() as u64,
-            ReadOutcome::Note(_) => {}
-            end @ (ReadOutcome::End | ReadOutcome::Torn(_)) => return Ok(end),
+            JournalReadOutcome::Run => found.changes += batch.len() as u64,
+            JournalReadOutcome::Page(_) => found.items += batch.len() as u64,
+            JournalReadOutcome::Note(_) => {}
+            end @ (JournalReadOutcome::End | JournalReadOutcome::Torn(_)) => return Ok(end),
         }
     }
 }

@@ -7,7 +7,7 @@
 //! A [`JournalWriter`] appends batches, with one fsync for all buffered data. A [`JournalReader`] returns them, beginning at a
 //! sequence, a position, a checkpoint or a time. It never returns damaged data, and reports everything that is missing.
 //! If a crash cut the last write short, the next writer removes the incomplete end and reports it. *Retention* removes
-//! old segments. It keeps those that a registered reader (see [`ReaderCursor`]) still needs, unless the journal is too large
+//! old segments. It keeps those that a registered reader (see [`JournalReaderCursor`]) still needs, unless the journal is too large
 //! and [`JournalRetention::outrun`] allows their removal.
 //!
 //! A snapshot holds all rows of the source. In the journal, its pages alternate with the changes that happened while
@@ -70,19 +70,19 @@ mod writer;
 
 pub use codec::JournalSnapshot;
 pub use crash_recovery::RecoveredJournal;
-pub use disk::{DiskFile, JournalDisk, LocalDisk};
-pub use encryption::{JournalKey, JournalKeyring, KEY};
+pub use disk::{JournalDisk, JournalDiskFile, LocalJournalDisk};
+pub use encryption::{JournalEncryptionKey, JournalKeyring, KEY};
 pub use format::SegmentSalt;
 pub use inspect::{JournalVerifyReport, SegmentInfo, list, time_range, verify_beside};
 pub use item_reader::JournalItemReader;
-pub use options::{Compression, JournalOptions, OnDamage, generate_key};
-pub use reader::{JournalReader, ReadOutcome, TornTail};
-pub use reader_cursors::ReaderCursor;
-pub use records::JournalNote;
+pub use options::{Compression, JournalDamageAction, JournalOptions, generate_key};
+pub use reader::{JournalReadOutcome, JournalReader, TornJournalTail};
+pub use reader_cursors::JournalReaderCursor;
+pub use records::JournalEventRecord;
 pub use retention::{
-    EvictionPolicy, JournalRetention, RetentionBlocker, RetentionPin, RetentionReport,
+    EvictionPolicy, JournalRetention, RetentionBlocker, RetentionHolder, RetentionReport,
 };
 pub use seek::{PositionAlias, aliases, reached, snapshots, unbroken};
 pub use segment_index::QuietStretch;
-pub use snapshot_coverage::{SnapshotCoverage, TableDifferences};
+pub use snapshot_coverage::{SnapshotTableCoverage, TableDifferences};
 pub use writer::JournalWriter;

@@ -21,7 +21,7 @@ pub enum Compression {
 
 /// What a new writer does if the newest segment of the journal is damaged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum OnDamage {
+pub enum JournalDamageAction {
     /// Refuse to open the journal.
     Refuse,
     /// Set the damaged part aside, and report it. For callers that can read the lost data again from the source, or
@@ -48,7 +48,7 @@ pub struct JournalOptions {
     /// The key that encrypts new segments, if any, and the keys of older ones.
     pub keys: JournalKeyring,
     /// What to do if the newest part of the journal is damaged.
-    pub on_damage: OnDamage,
+    pub on_damage: JournalDamageAction,
     /// Set for a cluster. Its segments get an index of their heartbeats.
     pub items: Option<JournalItemReader>,
     /// Returns 16 random bytes, new at each call.
@@ -57,7 +57,7 @@ pub struct JournalOptions {
 
 impl JournalOptions {
     /// Returns the defaults: segments of 64 MiB or an hour, frames of 256 KiB, a write buffer of 16 MiB,
-    /// [`Compression::WherePays`], no encryption, random salts, and [`OnDamage::Refuse`].
+    /// [`Compression::WherePays`], no encryption, random salts, and [`JournalDamageAction::Refuse`].
     pub fn new(lineage: impl Into<String>) -> Self {
         Self {
             lineage: lineage.into(),
@@ -67,7 +67,7 @@ impl JournalOptions {
             waiting_bytes: 16 << 20,
             pack: Compression::WherePays,
             keys: JournalKeyring::default(),
-            on_damage: OnDamage::Refuse,
+            on_damage: JournalDamageAction::Refuse,
             items: None,
             salt: Box::new(|| uuid::Uuid::new_v4().into_bytes()),
         }

@@ -18,7 +18,7 @@ use crate::durable_offset::DurableOffset;
 use crate::encryption::JournalKeyring;
 use crate::format::{SegmentSalt, segment_name};
 use crate::records::{
-    ChangeRun, DefinedTables, JournalNote, JournalRecord, JournalState, {self},
+    ChangeRunDecoder, JournalEventRecord, JournalRecord, JournalState, SegmentTableRegistry, {self},
 };
 use crate::segment_index::{QuietStretch, SegmentIndex};
 use crate::segment_reader::{
@@ -30,7 +30,7 @@ const KEEP: usize = 1 << 20;
 
 /// The end of a journal where a crash interrupted a write.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct TornTail {
+pub struct TornJournalTail {
     /// The name of the segment's file.
     pub segment: String,
     /// The offset at which the segment's last sound frame ends.
@@ -39,7 +39,7 @@ pub struct TornTail {
     pub bytes: u64,
 }
 
-impl TornTail {
+impl TornJournalTail {
     /// Turns the torn tail into a Corrupt error. Use it if frames after this point were already durable.
     pub(crate) fn into_error(self) -> Error {
         let Self { segment, at, .. } = self;
@@ -52,29 +52,29 @@ impl TornTail {
 
 /// What [`JournalReader::next`] has read.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum ReadOutcome {
+pub enum JournalReadOutcome {
     /// The reader has filled the caller's batch with changes: all or a part of a batch that was appended.
     Run,
     /// The reader has filled the caller's batch with rows of the snapshot with this number.
     Page(u64),
     /// An event that readers must know about, such as a gap.
-    Note(JournalNote),
+    Note(JournalEventRecord),
     /// The reader has reached the current end of the journal.
     End,
     /// There is nothing more to read, and the last write is incomplete. This happens only if the reader goes beyond the
     /// last durable frame ([`super::JournalWriter::durable`]).
-    Torn(TornTail),
+    Torn(TornJournalTail),
 }
 
 /// The saved state of a reader between two frames. A new reader can continue from it.
 #[derive(Clone)]
-pub(crate) struct ReaderBookmark {
+pub(crate) struct JournalReaderBookmark {
     /// The sequence of the segment's first frame.
     first: u64,
     at: u64,
     next: u64,
     link: Option<(SegmentSalt, String)>,
-    tables: DefinedTables,
+    tables: SegmentTableRegistry,
     pub(crate) state: JournalState,
 }
 
@@ -85,7 +85,7 @@ pub struct JournalReader {
     pub(crate) segment: Option<SegmentReader>,
     /// The salt and the lineage of the previous segment.
     link: Option<(SegmentSalt, String)>,
-    tables: DefinedTables,
+    tables: SegmentTableRegistry,
     /// The offset at which the frame in `records` begins in its segment.
     frame: u64,
     pub(crate) records: Vec<u8>,
@@ -93,7 +93,7 @@ pub struct JournalReader {
     used: usize,
     /// The offset in `records` at which the last returned record begins.
     record: usize,
-    run: Option<ChangeRun>,
+    run: Option<ChangeRunDecoder>,
     /// The partition of the last returned run, and that partition's position before the run. `rewind` restores it.
     before: Option<(PartitionId, Option<Position>)>,
     /// Whether the next record is the first one of a segment.
@@ -122,7 +122,7 @@ impl JournalReader {
             keys,
             segment: None,
             link: None,
-            tables: DefinedTables::default(),
+            tables: SegmentTableRegistry::default(),
             frame: 0,
             records: Vec::new(),
             used: 0,
@@ -142,12 +142,12 @@ impl JournalReader {
 
     /// Returns the state of this reader, for [`JournalReader::resume`]. Returns `None` if the reader is not between two
     /// frames.
-    pub(crate) fn resume_point(&self) -> Option<ReaderBookmark> {
+    pub(crate) fn resume_point(&self) -> Option<JournalReaderBookmark> {
         let segment = self
             .segment
             .as_ref()
             .filter(|_| self.is_idle() && !self.begins && self.sticky_error.is_none())?;
-        Some(ReaderBookmark {
+        Some(JournalReaderBookmark {
             first: segment.head().first,
             at: segment.at(),
             next: self.next,
@@ -164,7 +164,7 @@ impl JournalReader {
     pub(crate) fn resume(
         disk: Arc<dyn JournalDisk>,
         keys: JournalKeyring,
-        point: &ReaderBookmark,
+        point: &JournalReaderBookmark,
     ) -> Result<Self> {
         let name = segment_name(point.first);
         let Some(mut segment) = SegmentReader::open(&*disk, point.first, Some(&keys))? else {
@@ -201,7 +201,7 @@ impl JournalReader {
         self.next - 1
     }
 
-    /// Returns the sequence of the first frame that still has unread records. A [`super::ReaderCursor`] saves this sequence,
+    /// Returns the sequence of the first frame that still has unread records. A [`super::JournalReaderCursor`] saves this sequence,
     /// so that reading can continue after a restart.
     pub fn needs(&self) -> u64 {
         if self.is_idle() {
@@ -239,7 +239,7 @@ impl JournalReader {
         batch: &mut ChangeBatch,
         fill: usize,
         through: u64,
-    ) -> Result<ReadOutcome> {
+    ) -> Result<JournalReadOutcome> {
         if let Some(sticky_error) = &self.sticky_error {
             return Err(Error::corrupt(sticky_error.clone()));
         }
@@ -253,10 +253,15 @@ impl JournalReader {
         fetched
     }
 
-    fn step(&mut self, batch: &mut ChangeBatch, fill: usize, through: u64) -> Result<ReadOutcome> {
+    fn step(
+        &mut self,
+        batch: &mut ChangeBatch,
+        fill: usize,
+        through: u64,
+    ) -> Result<JournalReadOutcome> {
         // The initial seek may have read one frame further than `through`.
         if !self.is_idle() && self.sequence() > through {
-            return Ok(ReadOutcome::End);
+            return Ok(JournalReadOutcome::End);
         }
         loop {
             if let Some(mut run) = self.run.take() {
@@ -267,17 +272,17 @@ impl JournalReader {
                     self.state.reached.advance(&run.partition, &run.base);
                 }
                 self.run = (!done).then_some(run);
-                return Ok(snapshot.map_or(ReadOutcome::Run, ReadOutcome::Page));
+                return Ok(snapshot.map_or(JournalReadOutcome::Run, JournalReadOutcome::Page));
             }
             if self.used < self.records.len() {
                 self.record = self.used;
                 if let Some(note) = self.take()? {
-                    return Ok(ReadOutcome::Note(note));
+                    return Ok(JournalReadOutcome::Note(note));
                 }
                 continue;
             }
             if self.next > through {
-                return Ok(ReadOutcome::End);
+                return Ok(JournalReadOutcome::End);
             }
             if let Some(end) = self.advance()? {
                 return Ok(end);
@@ -387,7 +392,7 @@ impl JournalReader {
             .map_err(|error| self.with_location(error))
     }
 
-    fn take(&mut self) -> Result<Option<JournalNote>> {
+    fn take(&mut self) -> Result<Option<JournalEventRecord>> {
         match (self.decode()?, std::mem::take(&mut self.begins)) {
             (JournalRecord::State(state), true) => {
                 let has_skipped = std::mem::take(&mut self.has_skipped);
@@ -418,7 +423,7 @@ impl JournalReader {
             (JournalRecord::Note(note), false) => {
                 self.before = None;
                 self.state.apply(&note, self.next - 1);
-                let (JournalNote::Gap { lost, .. }, Some(from)) = (&note, &self.from) else {
+                let (JournalEventRecord::Gap { lost, .. }, Some(from)) = (&note, &self.from) else {
                     return Ok(Some(note));
                 };
                 if lost.iter().all(|(partition, at)| from.get(partition) > at) {
@@ -432,7 +437,7 @@ impl JournalReader {
     }
 
     /// Fails if changes are missing between `run` and the earlier changes of its partition.
-    fn check_continuity(&mut self, run: &ChangeRun) -> Result<()> {
+    fn check_continuity(&mut self, run: &ChangeRunDecoder) -> Result<()> {
         if run.snapshot.is_some() || self.has_skipped {
             return Ok(());
         }
@@ -476,7 +481,7 @@ impl JournalReader {
 
     /// Reads the next frame into `records`, and returns `None`. If there is no further frame, returns how the journal
     /// ends.
-    fn advance(&mut self) -> Result<Option<ReadOutcome>> {
+    fn advance(&mut self) -> Result<Option<JournalReadOutcome>> {
         self.records.clear();
         self.records.shrink_to(KEEP);
         self.used = 0;
@@ -506,13 +511,13 @@ impl JournalReader {
                 }
                 Ok(SegmentReadResult::Torn(bytes)) => {
                     self.records.clear();
-                    return Ok(Some(ReadOutcome::Torn(TornTail {
+                    return Ok(Some(JournalReadOutcome::Torn(TornJournalTail {
                         segment: segment.name().to_owned(),
                         at,
                         bytes,
                     })));
                 }
-                Ok(SegmentReadResult::End) => return Ok(Some(ReadOutcome::End)),
+                Ok(SegmentReadResult::End) => return Ok(Some(JournalReadOutcome::End)),
                 Ok(SegmentReadResult::Next) => {
                     self.link = Some((segment.head().salt, segment.head().lineage.clone()));
                     self.segment = None;
@@ -527,7 +532,7 @@ impl JournalReader {
 
     /// Opens the segment that begins with the next frame, and returns `None`. If there is no such segment, returns how
     /// the journal ends.
-    fn enter(&mut self) -> Result<Option<ReadOutcome>> {
+    fn enter(&mut self) -> Result<Option<JournalReadOutcome>> {
         // Read the mark file before listing the segments. Then the list certainly has the segment that the mark file
         // names.
         let settled =
@@ -544,10 +549,10 @@ impl JournalReader {
                 Some(first) if *first == all[0] && self.link.is_some() => Err(outrun(next)),
                 Some(first) => Err(missing(next, first - 1)),
                 None if settled >= next => Err(missing(next, settled)),
-                None => Ok(Some(ReadOutcome::End)),
+                None => Ok(Some(JournalReadOutcome::End)),
             };
         }
-        self.tables = DefinedTables::default();
+        self.tables = SegmentTableRegistry::default();
         self.begins = true;
         self.index = None;
         let name = segment_name(next);
@@ -558,7 +563,7 @@ impl JournalReader {
                 return Err(damaged(&name, 0, "its header is incomplete"));
             }
             let bytes = segment_size(&*self.disk, next)?;
-            return Ok(Some(ReadOutcome::Torn(TornTail {
+            return Ok(Some(JournalReadOutcome::Torn(TornJournalTail {
                 segment: name,
                 at: 0,
                 bytes,

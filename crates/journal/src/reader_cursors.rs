@@ -32,7 +32,7 @@ const NAME_MAX: usize = 240;
 
 /// A registered reader, and the frames that it still needs.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ReaderCursor {
+pub struct JournalReaderCursor {
     /// The reader's name.
     pub name: String,
     /// The sequence of the first frame that the reader still needs: see [`super::JournalReader::needs`].
@@ -47,7 +47,7 @@ pub struct ReaderCursor {
     pub invalidated: bool,
 }
 
-impl ReaderCursor {
+impl JournalReaderCursor {
     /// Creates a cursor for the reader `name`, which needs the frames from `sequence` on. `moved` is when the reader
     /// last advanced.
     pub fn new(name: impl Into<String>, sequence: u64, moved: UnixMicros) -> Self {
@@ -221,8 +221,8 @@ mod tests {
     use super::super::faulty_disk::FaultyDisk;
     use super::*;
 
-    fn cursor(name: &str) -> ReaderCursor {
-        ReaderCursor::new(name, 7, 1_700_000_000_000_000)
+    fn cursor(name: &str) -> JournalReaderCursor {
+        JournalReaderCursor::new(name, 7, 1_700_000_000_000_000)
     }
 
     #[test]
@@ -231,7 +231,7 @@ mod tests {
         for name in ["cluster-state", "a/b c%ä", "."] {
             cursor(name).write(&disk).unwrap();
         }
-        ReaderCursor {
+        JournalReaderCursor {
             sequence: 9,
             outrun: true,
             ..cursor("cluster-state")
@@ -239,26 +239,26 @@ mod tests {
         .write(&disk)
         .unwrap();
         disk.power_loss(|_| 0);
-        let names: Vec<_> = ReaderCursor::all(&disk)
+        let names: Vec<_> = JournalReaderCursor::all(&disk)
             .unwrap()
             .into_iter()
             .map(|cursor| cursor.name)
             .collect();
         assert_eq!(names, [".", "a/b c%ä", "cluster-state"]);
         assert_eq!(
-            ReaderCursor::of(&disk, "a/b c%ä").unwrap().unwrap(),
+            JournalReaderCursor::of(&disk, "a/b c%ä").unwrap().unwrap(),
             cursor("a/b c%ä")
         );
         assert_eq!(
-            ReaderCursor::of(&disk, "cluster-state")
+            JournalReaderCursor::of(&disk, "cluster-state")
                 .unwrap()
                 .unwrap()
                 .sequence,
             9
         );
-        ReaderCursor::remove(&disk, ".").unwrap();
-        ReaderCursor::remove(&disk, ".").unwrap();
-        assert_eq!(ReaderCursor::of(&disk, ".").unwrap(), None);
+        JournalReaderCursor::remove(&disk, ".").unwrap();
+        JournalReaderCursor::remove(&disk, ".").unwrap();
+        assert_eq!(JournalReaderCursor::of(&disk, ".").unwrap(), None);
     }
 
     #[test]
@@ -271,14 +271,20 @@ mod tests {
             flipped[bit / 8] ^= 1 << (bit % 8);
             disk.put("r.reader", flipped);
             assert_eq!(
-                ReaderCursor::of(&disk, "r").unwrap().unwrap().sequence,
+                JournalReaderCursor::of(&disk, "r")
+                    .unwrap()
+                    .unwrap()
+                    .sequence,
                 0,
                 "bit {bit}"
             );
         }
         disk.put("other.reader", whole);
         assert_eq!(
-            ReaderCursor::of(&disk, "other").unwrap().unwrap().sequence,
+            JournalReaderCursor::of(&disk, "other")
+                .unwrap()
+                .unwrap()
+                .sequence,
             0,
             "the file belongs to another reader"
         );
@@ -289,18 +295,24 @@ mod tests {
         let disk = FaultyDisk::default();
         cursor("r").write(&disk).unwrap();
         disk.room(Some(0));
-        ReaderCursor {
+        JournalReaderCursor {
             sequence: 9,
             ..cursor("r")
         }
         .write(&disk)
         .unwrap();
-        assert_eq!(ReaderCursor::of(&disk, "r").unwrap().unwrap().sequence, 9);
+        assert_eq!(
+            JournalReaderCursor::of(&disk, "r")
+                .unwrap()
+                .unwrap()
+                .sequence,
+            9
+        );
         assert_eq!(
             cursor("other").write(&disk).unwrap_err().kind(),
             ErrorKind::Transient
         );
-        assert_eq!(ReaderCursor::all(&disk).unwrap().len(), 1);
+        assert_eq!(JournalReaderCursor::all(&disk).unwrap().len(), 1);
     }
 
     #[test]

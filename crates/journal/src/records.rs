@@ -7,17 +7,18 @@ use std::sync::Arc;
 
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{
-    ChangeBatch, ChangeOp, Checkpoint, PartitionId, Position, PositionStepping, RowChange,
+    ChangeBatch, ChangeOp, Checkpoint, PartitionId, Position, PositionDerivation, RowChange,
     SourceTable, UnixMicros,
 };
 
-use crate::batch_pieces::BatchPiece;
+use crate::batch_pieces::BatchSubrange;
 use crate::codec::{
-    JournalSnapshot, RunHead, StoredPosition, StoredResumePoint, StoredRow, TableDefinition,
-    checked_number, kind, put, put_checkpoint, put_texts, take, take_checkpoint, take_texts,
+    ChangeRunHeader, JournalSnapshot, StoredPosition, StoredResumePoint, StoredRow,
+    StoredTableDefinition, checked_number, kind, put, put_checkpoint, put_texts, take,
+    take_checkpoint, take_texts,
 };
 use crate::segment_index::SegmentIndex;
-use crate::snapshot_coverage::SnapshotCoverage;
+use crate::snapshot_coverage::SnapshotTableCoverage;
 
 /// LIMIT: how many tables a segment can define. The same limit applies to the tables of a batch.
 pub(crate) const TABLES_MAX: usize = u16::MAX as usize;
@@ -28,7 +29,7 @@ const CLIENT_DELETE: u8 = 4;
 
 /// An event that the journal records beside the changes and the snapshots' items.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum JournalNote {
+pub enum JournalEventRecord {
     /// Changes are missing here. The partitions in `lost` do not continue from their earlier positions.
     Gap {
         /// When the gap was found.
@@ -58,7 +59,7 @@ pub enum JournalNote {
         head: Checkpoint,
     },
     /// The tables of the snapshot that has just begun.
-    Covers(SnapshotCoverage),
+    Covers(SnapshotTableCoverage),
     /// A snapshot ends.
     Ended {
         /// The number of the snapshot.
@@ -97,17 +98,17 @@ pub(crate) struct JournalState {
 
 impl JournalState {
     /// Updates the state with `note`, which is in the frame `sequence`.
-    pub(crate) fn apply(&mut self, note: &JournalNote, sequence: u64) {
+    pub(crate) fn apply(&mut self, note: &JournalEventRecord, sequence: u64) {
         match note {
-            JournalNote::Gap { lost, .. } => {
+            JournalEventRecord::Gap { lost, .. } => {
                 self.reached.retain(|partition| !lost.names(partition));
                 // Changes that happened during the current snapshot are missing, so it can never become complete.
                 self.give_up();
             }
-            JournalNote::Forgot(positions) => {
+            JournalEventRecord::Forgot(positions) => {
                 self.reached.retain(|partition| !positions.names(partition))
             }
-            JournalNote::Began { snapshot, at, .. } => {
+            JournalEventRecord::Began { snapshot, at, .. } => {
                 self.give_up();
                 self.last_snapshot = *snapshot;
                 let excess = (self.snapshots.len() + 1).saturating_sub(SNAPSHOTS_MAX);
@@ -121,7 +122,7 @@ impl JournalState {
                 };
                 self.snapshots.push(begun);
             }
-            JournalNote::Ended {
+            JournalEventRecord::Ended {
                 snapshot,
                 at,
                 whole,
@@ -138,11 +139,11 @@ impl JournalState {
                     open.ended_at = *at;
                 }
             }
-            JournalNote::Continued { .. }
-            | JournalNote::Covers(_)
-            | JournalNote::Released(_)
-            | JournalNote::Observed(_)
-            | JournalNote::RolledUp { .. } => {}
+            JournalEventRecord::Continued { .. }
+            | JournalEventRecord::Covers(_)
+            | JournalEventRecord::Released(_)
+            | JournalEventRecord::Observed(_)
+            | JournalEventRecord::RolledUp { .. } => {}
         }
     }
 
@@ -191,9 +192,9 @@ impl CommitTimeRange {
 
 /// The tables that a segment has defined so far. The number of a table is its index.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct DefinedTables(Vec<Arc<SourceTable>>);
+pub(crate) struct SegmentTableRegistry(Vec<Arc<SourceTable>>);
 
-impl DefinedTables {
+impl SegmentTableRegistry {
     pub(crate) fn all(&self) -> &[Arc<SourceTable>] {
         &self.0
     }
@@ -211,7 +212,7 @@ impl DefinedTables {
     }
 
     /// Adds the table of a `definition`. A rewound reader may see a definition twice; both must be equal.
-    fn define(&mut self, definition: &TableDefinition<'_>) -> Result<()> {
+    fn define(&mut self, definition: &StoredTableDefinition<'_>) -> Result<()> {
         let number = definition.number as usize;
         match self.0.get(number) {
             Some(known) if known.name == definition.name && known.shape == definition.shape => {
@@ -238,11 +239,11 @@ impl DefinedTables {
 /// Bug, when `batch` comes from a scan by cursor, but holds anything other than plain rows, such as a delete.
 pub(crate) fn encode_run(
     out: &mut Vec<u8>,
-    tables: &mut DefinedTables,
+    tables: &mut SegmentTableRegistry,
     span: &mut CommitTimeRange,
     snapshot: Option<u64>,
     batch: &ChangeBatch,
-    piece: &BatchPiece,
+    piece: &BatchSubrange,
 ) -> Result<()> {
     match snapshot {
         None => put(out, kind::RUN),
@@ -260,7 +261,7 @@ pub(crate) fn encode_run(
     let points = &batch.resume_points()[piece.points.clone()];
     put(
         out,
-        RunHead {
+        ChangeRunHeader {
             partition: batch.partition.as_str(),
             steps: steps_number(batch.steps),
             base: StoredPosition::of(&piece.base),
@@ -272,7 +273,7 @@ pub(crate) fn encode_run(
     for (number, table) in fresh {
         put(
             out,
-            TableDefinition {
+            StoredTableDefinition {
                 number,
                 name: &table.name,
                 shape: &table.shape,
@@ -308,7 +309,7 @@ pub(crate) fn encode_run(
             body: row.body,
             extra: row.from,
         };
-        if batch.steps != PositionStepping::Cursor {
+        if batch.steps != PositionDerivation::Cursor {
             put(out, stored);
             continue;
         }
@@ -324,11 +325,11 @@ pub(crate) fn encode_run(
     Ok(())
 }
 
-fn steps_number(steps: PositionStepping) -> u8 {
+fn steps_number(steps: PositionDerivation) -> u8 {
     match steps {
-        PositionStepping::Ordinal => 0,
-        PositionStepping::Key => 1,
-        PositionStepping::Cursor => 2,
+        PositionDerivation::Ordinal => 0,
+        PositionDerivation::Key => 1,
+        PositionDerivation::Cursor => 2,
     }
 }
 
@@ -359,27 +360,27 @@ pub(crate) fn encode_state(out: &mut Vec<u8>, state: &JournalState) {
     }
 }
 
-pub(crate) fn encode_note(out: &mut Vec<u8>, note: &JournalNote) {
+pub(crate) fn encode_note(out: &mut Vec<u8>, note: &JournalEventRecord) {
     match note {
-        JournalNote::Gap { at, why, lost } => {
+        JournalEventRecord::Gap { at, why, lost } => {
             put(out, (kind::GAP, *at, why.as_str()));
             put_checkpoint(out, lost);
         }
-        JournalNote::Continued { at, without } => {
+        JournalEventRecord::Continued { at, without } => {
             put(out, kind::CONTINUED);
             put_texts(out, without);
             put_checkpoint(out, at);
         }
-        JournalNote::Covers(coverage) => coverage.encode(out),
-        JournalNote::Forgot(positions) => {
+        JournalEventRecord::Covers(coverage) => coverage.encode(out),
+        JournalEventRecord::Forgot(positions) => {
             put(out, kind::FORGOT);
             put_checkpoint(out, positions);
         }
-        JournalNote::Began { snapshot, at, head } => {
+        JournalEventRecord::Began { snapshot, at, head } => {
             put(out, (kind::BEGAN, *snapshot, *at));
             put_checkpoint(out, head);
         }
-        JournalNote::Ended {
+        JournalEventRecord::Ended {
             snapshot,
             at,
             whole,
@@ -388,9 +389,9 @@ pub(crate) fn encode_note(out: &mut Vec<u8>, note: &JournalNote) {
             put(out, (kind::ENDED, *snapshot, *at, *whole));
             put_checkpoint(out, head);
         }
-        JournalNote::RolledUp { scanned_at } => put(out, (kind::ROLLED_UP, scanned_at)),
-        JournalNote::Observed(until) => put(out, (kind::OBSERVED, until)),
-        JournalNote::Released(positions) => {
+        JournalEventRecord::RolledUp { scanned_at } => put(out, (kind::ROLLED_UP, scanned_at)),
+        JournalEventRecord::Observed(until) => put(out, (kind::OBSERVED, until)),
+        JournalEventRecord::Released(positions) => {
             put(out, kind::RELEASED);
             put_checkpoint(out, positions);
         }
@@ -399,14 +400,14 @@ pub(crate) fn encode_note(out: &mut Vec<u8>, note: &JournalNote) {
 
 /// A decoded record.
 pub(crate) enum JournalRecord {
-    /// A run, or a page of a snapshot. [`ChangeRun::fill`] reads its changes piece by piece.
-    Run(ChangeRun),
+    /// A run, or a page of a snapshot. [`ChangeRunDecoder::fill`] reads its changes piece by piece.
+    Run(ChangeRunDecoder),
     /// The first record of a segment.
     State(JournalState),
     /// Describes the segment before.
     Index(SegmentIndex),
     /// An event, such as a gap.
-    Note(JournalNote),
+    Note(JournalEventRecord),
 }
 
 /// Decodes the record at the offset `used` of `records`, and moves `used` past the record. For a run, moves `used` only
@@ -417,15 +418,20 @@ pub(crate) enum JournalRecord {
 pub(crate) fn decode(
     records: &[u8],
     used: &mut usize,
-    tables: &mut DefinedTables,
+    tables: &mut SegmentTableRegistry,
 ) -> Result<JournalRecord> {
     let mut bytes = &records[*used..];
     let rest = &mut bytes;
     let record = match take(rest)? {
-        kind::RUN => JournalRecord::Run(ChangeRun::decode(records, rest, tables, None)?),
+        kind::RUN => JournalRecord::Run(ChangeRunDecoder::decode(records, rest, tables, None)?),
         kind::PAGE => {
             let snapshot = take(rest)?;
-            JournalRecord::Run(ChangeRun::decode(records, rest, tables, Some(snapshot))?)
+            JournalRecord::Run(ChangeRunDecoder::decode(
+                records,
+                rest,
+                tables,
+                Some(snapshot),
+            )?)
         }
         kind::STATE => {
             let reached = take_checkpoint(rest)?;
@@ -443,21 +449,23 @@ pub(crate) fn decode(
         }
         kind::GAP => {
             let (at, why): (UnixMicros, &str) = take(rest)?;
-            JournalRecord::Note(JournalNote::Gap {
+            JournalRecord::Note(JournalEventRecord::Gap {
                 at,
                 why: why.to_owned(),
                 lost: take_checkpoint(rest)?,
             })
         }
-        kind::CONTINUED => JournalRecord::Note(JournalNote::Continued {
+        kind::CONTINUED => JournalRecord::Note(JournalEventRecord::Continued {
             without: take_texts(rest)?,
             at: take_checkpoint(rest)?,
         }),
-        kind::COVERS => JournalRecord::Note(JournalNote::Covers(SnapshotCoverage::decode(rest)?)),
-        kind::FORGOT => JournalRecord::Note(JournalNote::Forgot(take_checkpoint(rest)?)),
+        kind::COVERS => JournalRecord::Note(JournalEventRecord::Covers(
+            SnapshotTableCoverage::decode(rest)?,
+        )),
+        kind::FORGOT => JournalRecord::Note(JournalEventRecord::Forgot(take_checkpoint(rest)?)),
         kind::BEGAN => {
             let (snapshot, at) = take(rest)?;
-            JournalRecord::Note(JournalNote::Began {
+            JournalRecord::Note(JournalEventRecord::Began {
                 snapshot: checked_number(snapshot)?,
                 at,
                 head: take_checkpoint(rest)?,
@@ -465,19 +473,19 @@ pub(crate) fn decode(
         }
         kind::ENDED => {
             let (snapshot, at, whole) = take(rest)?;
-            JournalRecord::Note(JournalNote::Ended {
+            JournalRecord::Note(JournalEventRecord::Ended {
                 snapshot,
                 at,
                 whole,
                 head: take_checkpoint(rest)?,
             })
         }
-        kind::ROLLED_UP => JournalRecord::Note(JournalNote::RolledUp {
+        kind::ROLLED_UP => JournalRecord::Note(JournalEventRecord::RolledUp {
             scanned_at: take(rest)?,
         }),
         kind::INDEX => JournalRecord::Index(SegmentIndex::decode(rest)?),
-        kind::OBSERVED => JournalRecord::Note(JournalNote::Observed(take(rest)?)),
-        kind::RELEASED => JournalRecord::Note(JournalNote::Released(take_checkpoint(rest)?)),
+        kind::OBSERVED => JournalRecord::Note(JournalEventRecord::Observed(take(rest)?)),
+        kind::RELEASED => JournalRecord::Note(JournalEventRecord::Released(take_checkpoint(rest)?)),
         _ => return Err(Error::corrupt("a record has an unknown type")),
     };
     *used = records.len() - bytes.len();
@@ -486,11 +494,11 @@ pub(crate) fn decode(
 
 /// A run or a page that is being read.
 #[derive(Debug)]
-pub(crate) struct ChangeRun {
+pub(crate) struct ChangeRunDecoder {
     pub(crate) partition: PartitionId,
     /// The number of the snapshot, if this is one of its pages.
     pub(crate) snapshot: Option<u64>,
-    steps: PositionStepping,
+    steps: PositionDerivation,
     /// The position before the first unread change.
     pub(crate) base: Position,
     /// The offset of the first unread mark in the records.
@@ -503,18 +511,18 @@ pub(crate) struct ChangeRun {
     rows: u32,
 }
 
-impl ChangeRun {
+impl ChangeRunDecoder {
     fn decode(
         records: &[u8],
         rest: &mut &[u8],
-        tables: &mut DefinedTables,
+        tables: &mut SegmentTableRegistry,
         snapshot: Option<u64>,
     ) -> Result<Self> {
-        let head: RunHead<'_> = take(rest)?;
+        let head: ChangeRunHeader<'_> = take(rest)?;
         let steps = match head.steps {
-            0 => PositionStepping::Ordinal,
-            1 => PositionStepping::Key,
-            2 => PositionStepping::Cursor,
+            0 => PositionDerivation::Ordinal,
+            1 => PositionDerivation::Key,
+            2 => PositionDerivation::Cursor,
             _ => return Err(Error::corrupt("a run has an unknown type of positions")),
         };
         let base = head.base.position()?;
@@ -525,7 +533,7 @@ impl ChangeRun {
             tables.define(&take(rest)?)?;
         }
         let points = records.len() - rest.len();
-        // Marks come before the rows, but a batch needs them between the rows. So [`ChangeRun::fill`] reads the resume points
+        // Marks come before the rows, but a batch needs them between the rows. So [`ChangeRunDecoder::fill`] reads the resume points
         // again as it reads the rows.
         for _ in 0..head.points {
             take::<StoredResumePoint<'_>>(rest)?;
@@ -552,7 +560,7 @@ impl ChangeRun {
         &mut self,
         records: &[u8],
         used: &mut usize,
-        tables: &DefinedTables,
+        tables: &SegmentTableRegistry,
         batch: &mut ChangeBatch,
         fill: usize,
     ) -> Result<bool> {
@@ -609,7 +617,11 @@ impl ChangeRun {
     }
 }
 
-fn fill_row(stored: &StoredRow<'_>, tables: &DefinedTables, batch: &mut ChangeBatch) -> Result<()> {
+fn fill_row(
+    stored: &StoredRow<'_>,
+    tables: &SegmentTableRegistry,
+    batch: &mut ChangeBatch,
+) -> Result<()> {
     let op = match stored.op {
         0 => ChangeOp::Put,
         1 => ChangeOp::Patch,
@@ -620,7 +632,7 @@ fn fill_row(stored: &StoredRow<'_>, tables: &DefinedTables, batch: &mut ChangeBa
     let table = tables.0.get(stored.table as usize);
     let table = batch
         .table(table.ok_or_else(|| Error::corrupt("a change names a table that is not defined"))?);
-    if batch.steps != PositionStepping::Cursor {
+    if batch.steps != PositionDerivation::Cursor {
         batch.push_moved(
             op,
             stored.fresh,

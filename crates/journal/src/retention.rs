@@ -14,7 +14,7 @@ use driftless_core::timing::went_back;
 use crate::codec::JournalSnapshot;
 use crate::disk::JournalDisk;
 use crate::reader::JournalReader;
-use crate::reader_cursors::ReaderCursor;
+use crate::reader_cursors::JournalReaderCursor;
 use crate::segment_reader::{head_of, remove_segment, segment_size, segments};
 use crate::writer::JournalWriter;
 
@@ -51,7 +51,7 @@ pub enum RetentionBlocker {
 
 /// A reader or snapshot that holds back retention, and the first frame that it needs.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct RetentionPin {
+pub struct RetentionHolder {
     /// The reader or snapshot that needs the old segments.
     pub by: RetentionBlocker,
     /// The sequence of the first frame that the reader or snapshot needs.
@@ -70,13 +70,13 @@ pub struct RetentionReport {
     /// The sequence of the oldest remaining frame.
     pub oldest: u64,
     /// The readers and snapshots that still need segments beyond the limits. Callers should warn about them.
-    pub held: Vec<RetentionPin>,
+    pub held: Vec<RetentionHolder>,
     /// The readers and snapshots that lost segments which they needed. Callers should report an error.
-    pub outrun: Vec<RetentionPin>,
+    pub outrun: Vec<RetentionHolder>,
 }
 
 impl EvictionPolicy {
-    fn allows(self, holders: &[RetentionPin]) -> bool {
+    fn allows(self, holders: &[RetentionHolder]) -> bool {
         match self {
             Self::Nothing => false,
             Self::Snapshots => holders
@@ -110,7 +110,7 @@ impl JournalWriter {
         let horizon = now.saturating_sub(retention.age);
         let (all, mut left) = closed(disk, self.durable(), now)?;
         let mut snapshots = self.front().state.snapshots.clone();
-        let mut readers = ReaderCursor::all(disk)?;
+        let mut readers = JournalReaderCursor::all(disk)?;
         readers.retain(|reader| !reader.outrun);
         let mut done = RetentionReport::default();
         for segment in all {
@@ -140,12 +140,12 @@ impl JournalWriter {
                     && lost.began < segment.next
                     && needed.is_none_or(|n| n.id != lost.id)
             });
-            done.outrun.extend(lost.map(|lost| RetentionPin {
+            done.outrun.extend(lost.map(|lost| RetentionHolder {
                 by: RetentionBlocker::Snapshot(lost.id),
                 sequence: lost.began,
             }));
             for reader in readers.extract_if(.., |reader| reader.sequence < segment.next) {
-                ReaderCursor {
+                JournalReaderCursor {
                     outrun: true,
                     ..reader
                 }
@@ -204,7 +204,7 @@ impl JournalWriter {
             .whole()
             .next_back()
             .map(|snapshot| snapshot.began);
-        let readers = ReaderCursor::all(disk)?
+        let readers = JournalReaderCursor::all(disk)?
             .into_iter()
             .filter(|reader| !reader.outrun)
             .map(|reader| reader.sequence);
@@ -265,7 +265,10 @@ fn newest(snapshots: &[JournalSnapshot]) -> Option<&JournalSnapshot> {
 
 /// Leaves out the snapshots that a reader has not passed, but never the oldest. A destination that the brake holds must
 /// be able to go back to before the damage, however long it waits.
-fn behind<'s>(snapshots: &'s [JournalSnapshot], readers: &[ReaderCursor]) -> &'s [JournalSnapshot] {
+fn behind<'s>(
+    snapshots: &'s [JournalSnapshot],
+    readers: &[JournalReaderCursor],
+) -> &'s [JournalSnapshot] {
     let passed = snapshots.partition_point(|snapshot| {
         readers
             .iter()
@@ -282,10 +285,10 @@ fn as_of(snapshots: &[JournalSnapshot], instant: UnixMicros) -> Option<&JournalS
 
 /// Returns each reader that needs a frame before the frame `next`. Includes `snapshot` if it needs such a frame too.
 fn holders(
-    readers: &[ReaderCursor],
+    readers: &[JournalReaderCursor],
     snapshot: Option<&JournalSnapshot>,
     next: u64,
-) -> Vec<RetentionPin> {
+) -> Vec<RetentionHolder> {
     let readers = readers.iter().map(|reader| {
         (
             RetentionBlocker::Reader(reader.name.clone()),
@@ -297,6 +300,6 @@ fn holders(
     let all = readers
         .chain(snapshot)
         .filter(|(_, sequence)| *sequence < next);
-    all.map(|(by, sequence)| RetentionPin { by, sequence })
+    all.map(|(by, sequence)| RetentionHolder { by, sequence })
         .collect()
 }

@@ -11,8 +11,8 @@ use crate::*;
 
 const HOUR: i64 = 3_600_000_000;
 
-fn cursor(name: &str, sequence: u64) -> ReaderCursor {
-    ReaderCursor::new(name, sequence, 0)
+fn cursor(name: &str, sequence: u64) -> JournalReaderCursor {
+    JournalReaderCursor::new(name, sequence, 0)
 }
 
 /// Writes `count` segments with one frame each, one segment an hour.
@@ -147,7 +147,7 @@ fn registered_reader_holds_back_retention() {
     assert_eq!((done.removed, done.oldest), (3, 4));
     assert_eq!(
         done.held,
-        [RetentionPin {
+        [RetentionHolder {
             by: RetentionBlocker::Reader("behind".into()),
             sequence: 4
         }]
@@ -169,7 +169,7 @@ fn registered_reader_holds_back_retention() {
     assert_eq!((done.removed, done.held[0].sequence), (0, 0));
     cursor("behind", 6).write(&faulty).unwrap();
     assert_eq!(writer.retain(&limits, 100 * HOUR).unwrap().oldest, 6);
-    ReaderCursor::remove(&faulty, "behind").unwrap();
+    JournalReaderCursor::remove(&faulty, "behind").unwrap();
     let done = writer.retain(&limits, 100 * HOUR).unwrap();
     assert_eq!((done.oldest, done.held.len()), (9, 1));
 }
@@ -189,12 +189,17 @@ fn reader_is_outrun_only_if_allowed_and_recorded_first() {
     assert_eq!(done.oldest, 10);
     assert_eq!(
         done.outrun,
-        [RetentionPin {
+        [RetentionHolder {
             by: RetentionBlocker::Reader("behind".into()),
             sequence: 4
         }]
     );
-    assert!(ReaderCursor::of(&faulty, "behind").unwrap().unwrap().outrun);
+    assert!(
+        JournalReaderCursor::of(&faulty, "behind")
+            .unwrap()
+            .unwrap()
+            .outrun
+    );
     let log = faulty.log();
     let written = log
         .iter()
@@ -249,7 +254,7 @@ fn active_reader_gets_an_error_when_it_is_outrun() {
             u64::MAX,
         )
     };
-    assert_eq!(next().unwrap(), ReadOutcome::Run);
+    assert_eq!(next().unwrap(), JournalReadOutcome::Run);
     writer
         .retain(&JournalRetention { bytes: 0, ..ALL }, 0)
         .unwrap();
@@ -305,14 +310,14 @@ fn snapshot_needed_to_restore_within_the_age_is_kept() {
     assert!(done.oldest <= whole[1].began && done.removed > 0);
     assert_eq!(snapshots(&disk(&faulty), &keys(None)).unwrap(), whole[1..]);
     // A held destination also keeps the snapshot before its position, however old that is.
-    ReaderCursor::new("held", whole[2].began - 1, 0)
+    JournalReaderCursor::new("held", whole[2].began - 1, 0)
         .write(&*disk(&faulty))
         .unwrap();
     writer
         .retain(&JournalRetention { age: HOUR, ..ALL }, 20 * HOUR)
         .unwrap();
     assert_eq!(snapshots(&disk(&faulty), &keys(None)).unwrap(), whole[1..]);
-    ReaderCursor::remove(&*disk(&faulty), "held").unwrap();
+    JournalReaderCursor::remove(&*disk(&faulty), "held").unwrap();
     // The size limit takes all but the newest snapshot.
     let done = writer
         .retain(&JournalRetention { bytes: 0, ..ALL }, 20 * HOUR)

@@ -3,18 +3,18 @@
 use std::sync::Arc;
 
 use driftless_core::model::{
-    ChangeBatch, ChangeOp, Checkpoint, PartitionId, Position, PositionStepping, SourceTable,
+    ChangeBatch, ChangeOp, Checkpoint, PartitionId, Position, PositionDerivation, SourceTable,
 };
 use proptest::prelude::*;
 
-use crate::batch_pieces::BatchPiece;
+use crate::batch_pieces::BatchSubrange;
 use crate::codec::put;
 use crate::faulty_disk::FaultyDisk;
-use crate::records::{CommitTimeRange, DefinedTables, JournalRecord, decode, encode_run};
+use crate::records::{CommitTimeRange, JournalRecord, SegmentTableRegistry, decode, encode_run};
 use crate::tests::*;
 use crate::*;
 
-fn begin(name: &str, base: Position, steps: PositionStepping) -> ChangeBatch {
+fn begin(name: &str, base: Position, steps: PositionDerivation) -> ChangeBatch {
     let mut batch = ChangeBatch::unpooled();
     batch.begin(&PartitionId::new(name), base, steps);
     batch
@@ -31,9 +31,9 @@ fn table(name: &str, shape: &[u8]) -> Arc<SourceTable> {
 pub(crate) fn tail() -> Vec<ChangeBatch> {
     let mut all = Vec::new();
     // The pin: nothing happened up to this position, and there is no mark.
-    all.push(begin("pg/7/1/s", place(1), PositionStepping::Ordinal));
+    all.push(begin("pg/7/1/s", place(1), PositionDerivation::Ordinal));
     // This batch has each operation, patches with and without an older key, and known and unknown times.
-    let mut batch = begin("pg/7/1/s", place(1), PositionStepping::Ordinal);
+    let mut batch = begin("pg/7/1/s", place(1), PositionDerivation::Ordinal);
     let accounts = batch.table(&table("public.accounts", b"{\"version\":1}"));
     batch.push(ChangeOp::Put, true, accounts, b"a", b"body", 5);
     batch.push(ChangeOp::Put, false, accounts, b"", b"", 0);
@@ -59,30 +59,38 @@ pub(crate) fn tail() -> Vec<ChangeBatch> {
     batch.resume_at(place(4));
     all.push(batch);
     // Nothing happened up to this position.
-    let mut batch = begin("pg/7/1/s", place(4), PositionStepping::Ordinal);
+    let mut batch = begin("pg/7/1/s", place(4), PositionDerivation::Ordinal);
     batch.resume_at(place(5));
     all.push(batch);
     // These three batches are one source transaction. The last batch holds only its end.
-    let mut batch = begin("pg/7/1/s", place(5), PositionStepping::Ordinal);
+    let mut batch = begin("pg/7/1/s", place(5), PositionDerivation::Ordinal);
     let accounts = batch.table(&table("public.accounts", b"{\"version\":1}"));
     batch.push(ChangeOp::Put, false, accounts, b"x", b"1", 8);
     batch.push(ChangeOp::Put, false, accounts, b"y", b"2", 8);
     all.push(batch);
-    let mut batch = begin("pg/7/1/s", place(5).plus(2), PositionStepping::Ordinal);
+    let mut batch = begin("pg/7/1/s", place(5).plus(2), PositionDerivation::Ordinal);
     let accounts = batch.table(&table("public.accounts", b"{\"version\":1}"));
     batch.push(ChangeOp::Put, false, accounts, b"z", b"3", 8);
     all.push(batch);
-    let mut batch = begin("pg/7/1/s", place(5).plus(3), PositionStepping::Ordinal);
+    let mut batch = begin("pg/7/1/s", place(5).plus(3), PositionDerivation::Ordinal);
     batch.resume_at(place(6));
     all.push(batch);
     // A partition splits: it ends, and its children begin at their start. One child has no changes yet. The table has
     // no name, and the positions are not text.
-    let mut batch = begin("arn:x/shard-1", Position::Start, PositionStepping::Ordinal);
+    let mut batch = begin(
+        "arn:x/shard-1",
+        Position::Start,
+        PositionDerivation::Ordinal,
+    );
     let kv = batch.table(&Arc::default());
     batch.push(ChangeOp::Put, false, kv, b"/nodes/default/x", &[0, 1, 2], 9);
     batch.resume_at(Position::End);
     all.push(batch);
-    let mut batch = begin("arn:x/shard-2", Position::Start, PositionStepping::Ordinal);
+    let mut batch = begin(
+        "arn:x/shard-2",
+        Position::Start,
+        PositionDerivation::Ordinal,
+    );
     let kv = batch.table(&Arc::default());
     batch.push(ChangeOp::Delete, false, kv, b"/nodes/default/x", b"", 9);
     batch.resume_at(Position::at([0, 255, b'#', b'%']));
@@ -90,14 +98,14 @@ pub(crate) fn tail() -> Vec<ChangeBatch> {
     all.push(begin(
         "arn:x/shard-3",
         Position::Start,
-        PositionStepping::Ordinal,
+        PositionDerivation::Ordinal,
     ));
     all
 }
 
 /// Returns pages of two scans, one by key and one by cursor. The last page of each scan marks its end.
 pub(crate) fn pages() -> Vec<ChangeBatch> {
-    let mut by_key = begin("!snapshot/1//..", Position::Start, PositionStepping::Key);
+    let mut by_key = begin("!snapshot/1//..", Position::Start, PositionDerivation::Key);
     let kv = by_key.table(&Arc::default());
     by_key.push(ChangeOp::Put, false, kv, b"/a", b"1", 0);
     by_key.push(ChangeOp::Put, false, kv, b"/b", b"2", 0);
@@ -105,13 +113,13 @@ pub(crate) fn pages() -> Vec<ChangeBatch> {
     let mut last = begin(
         "!snapshot/1//..",
         Position::at(b"/b"),
-        PositionStepping::Key,
+        PositionDerivation::Key,
     );
     last.resume_at(Position::End);
     let mut by_cursor = begin(
         "!snapshot/1/public.t/..",
         Position::Start,
-        PositionStepping::Cursor,
+        PositionDerivation::Cursor,
     );
     let t = by_cursor.table(&table("public.t", b"shape"));
     by_cursor.push_scanned(t, b"-1", b"body", b"7f");
@@ -150,10 +158,10 @@ fn tail_and_scan_batches_survive_a_round_trip() {
         loop {
             let mut batch = ChangeBatch::unpooled();
             match reader.next(&mut batch, fill, u64::MAX).unwrap() {
-                ReadOutcome::Run | ReadOutcome::Page(1) => got.push(batch),
-                ReadOutcome::Note(_) => {}
+                JournalReadOutcome::Run | JournalReadOutcome::Page(1) => got.push(batch),
+                JournalReadOutcome::Note(_) => {}
                 end => {
-                    assert_eq!(end, ReadOutcome::End);
+                    assert_eq!(end, JournalReadOutcome::End);
                     break;
                 }
             }
@@ -211,7 +219,7 @@ fn notes_are_read_where_they_were_written() {
     writer
         .front()
         .note(
-            &JournalNote::Covers(crate::snapshot_coverage::tests::example()),
+            &JournalEventRecord::Covers(crate::snapshot_coverage::tests::example()),
             4,
         )
         .unwrap();
@@ -238,8 +246,8 @@ fn notes_are_read_where_they_were_written() {
             .next(&mut ChangeBatch::unpooled(), usize::MAX, u64::MAX)
             .unwrap()
         {
-            ReadOutcome::Note(note) => notes.push(note),
-            ReadOutcome::End => break,
+            JournalReadOutcome::Note(note) => notes.push(note),
+            JournalReadOutcome::End => break,
             _ => {}
         }
     }
@@ -249,26 +257,26 @@ fn notes_are_read_where_they_were_written() {
             .collect()
     };
     let expected = [
-        JournalNote::Released(head.clone()),
-        JournalNote::Forgot(only(&ended)),
-        JournalNote::Began {
+        JournalEventRecord::Released(head.clone()),
+        JournalEventRecord::Forgot(only(&ended)),
+        JournalEventRecord::Began {
             snapshot: 1,
             at: 3,
             head: head.clone(),
         },
-        JournalNote::Began {
+        JournalEventRecord::Began {
             snapshot: 2,
             at: 4,
             head: head.clone(),
         },
-        JournalNote::Covers(crate::snapshot_coverage::tests::example()),
-        JournalNote::Ended {
+        JournalEventRecord::Covers(crate::snapshot_coverage::tests::example()),
+        JournalEventRecord::Ended {
             snapshot: 2,
             at: 5,
             whole: false,
             head: Checkpoint::default(),
         },
-        JournalNote::Gap {
+        JournalEventRecord::Gap {
             at: 6,
             why: "the slot was dropped".into(),
             lost: only(&partition()),
@@ -342,7 +350,7 @@ fn snapshot_is_complete_only_if_one_writer_reaches_its_end() {
     assert!(
         matches!(
             first,
-            ReadOutcome::Note(JournalNote::Began { snapshot: 1, .. })
+            JournalReadOutcome::Note(JournalEventRecord::Began { snapshot: 1, .. })
         ),
         "{first:?}"
     );
@@ -369,8 +377,8 @@ fn snapshot_is_complete_only_if_one_writer_reaches_its_end() {
 
 fn encoded(batch: &ChangeBatch, bytes: usize) -> Vec<u8> {
     let mut out = Vec::new();
-    let mut tables = DefinedTables::default();
-    let mut rest = BatchPiece::whole(batch);
+    let mut tables = SegmentTableRegistry::default();
+    let mut rest = BatchSubrange::whole(batch);
     loop {
         let piece = rest.split_off(batch, bytes);
         encode_run(
@@ -390,7 +398,7 @@ fn encoded(batch: &ChangeBatch, bytes: usize) -> Vec<u8> {
 
 fn decoded(records: &[u8], fill: usize) -> driftless_core::error::Result<Vec<ChangeBatch>> {
     let mut used = 0;
-    let mut tables = DefinedTables::default();
+    let mut tables = SegmentTableRegistry::default();
     let mut all = Vec::new();
     while used < records.len() {
         let JournalRecord::Run(mut run) = decode(records, &mut used, &mut tables)? else {

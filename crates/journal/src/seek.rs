@@ -13,8 +13,8 @@ use driftless_core::model::{ChangeBatch, Checkpoint, PartitionId, Position, Unix
 use crate::codec::JournalSnapshot;
 use crate::disk::JournalDisk;
 use crate::encryption::JournalKeyring;
-use crate::reader::{JournalReader, ReadOutcome, ReaderBookmark};
-use crate::records::{JournalNote, JournalState};
+use crate::reader::{JournalReadOutcome, JournalReader, JournalReaderBookmark};
+use crate::records::{JournalEventRecord, JournalState};
 use crate::segment_reader::{SegmentReadResult, SegmentReader, segments};
 
 /// LIMIT: about how many bytes of changes are read at a time.
@@ -88,7 +88,7 @@ impl JournalReader {
             let mut reader = Self::at_segment(disk, keys, *first);
             let mut base = None;
             reader.skip_until(u64::MAX, |fetched, run| {
-                let found = *fetched == ReadOutcome::Run
+                let found = *fetched == JournalReadOutcome::Run
                     && run.partition == *partition
                     && run.reached() > *position;
                 if found {
@@ -168,7 +168,7 @@ impl JournalReader {
         disk: Arc<dyn JournalDisk>,
         keys: JournalKeyring,
         from: &Checkpoint,
-        point: Option<&ReaderBookmark>,
+        point: Option<&JournalReaderBookmark>,
     ) -> Result<Self> {
         if let Some(point) =
             point.filter(|point| point.state.reached.iter().all(|(p, at)| at <= from.get(p)))
@@ -191,9 +191,9 @@ impl JournalReader {
     fn skip_consumed_runs(&mut self, from: &Checkpoint) -> Result<()> {
         self.from = Some(from.clone());
         self.skip_until(u64::MAX, |fetched, run| match fetched {
-            ReadOutcome::Run => !has_consumed(from, run),
-            ReadOutcome::Note(JournalNote::Continued { at, .. }) => at.covers(from),
-            ReadOutcome::Note(note) => matches!(note, JournalNote::Gap { .. }),
+            JournalReadOutcome::Run => !has_consumed(from, run),
+            JournalReadOutcome::Note(JournalEventRecord::Continued { at, .. }) => at.covers(from),
+            JournalReadOutcome::Note(note) => matches!(note, JournalEventRecord::Gap { .. }),
             _ => false,
         })?;
         Ok(())
@@ -240,16 +240,18 @@ impl JournalReader {
 
     /// Moves the reader to the first record that `wanted` accepts, so that the next read returns this record. On
     /// success, returns `None`. If no record matches up to the frame `through` or the journal's end, returns
-    /// [`ReadOutcome::End`] or [`ReadOutcome::Torn`].
+    /// [`JournalReadOutcome::End`] or [`JournalReadOutcome::Torn`].
     pub fn skip_until(
         &mut self,
         through: u64,
-        mut wanted: impl FnMut(&ReadOutcome, &ChangeBatch) -> bool,
-    ) -> Result<Option<ReadOutcome>> {
+        mut wanted: impl FnMut(&JournalReadOutcome, &ChangeBatch) -> bool,
+    ) -> Result<Option<JournalReadOutcome>> {
         loop {
             let mut batch = ChangeBatch::unpooled();
             match self.next(&mut batch, usize::MAX, through)? {
-                end @ (ReadOutcome::End | ReadOutcome::Torn(_)) => return Ok(Some(end)),
+                end @ (JournalReadOutcome::End | JournalReadOutcome::Torn(_)) => {
+                    return Ok(Some(end));
+                }
                 fetched if wanted(&fetched, &batch) => {
                     self.rewind();
                     return Ok(None);
@@ -317,7 +319,7 @@ pub(crate) fn continued_at(
         1,
         u64::MAX,
     ) {
-        Ok(ReadOutcome::Note(JournalNote::Continued { at, .. })) => at,
+        Ok(JournalReadOutcome::Note(JournalEventRecord::Continued { at, .. })) => at,
         _ => Checkpoint::default(),
     }
 }
@@ -381,9 +383,9 @@ pub fn aliases(
     while !open.is_empty() {
         let mut batch = ChangeBatch::unpooled();
         match reader.next(&mut batch, FILL, through)? {
-            ReadOutcome::Run => {}
-            ReadOutcome::End | ReadOutcome::Torn(_) => break,
-            ReadOutcome::Page(_) | ReadOutcome::Note(_) => continue,
+            JournalReadOutcome::Run => {}
+            JournalReadOutcome::End | JournalReadOutcome::Torn(_) => break,
+            JournalReadOutcome::Page(_) | JournalReadOutcome::Note(_) => continue,
         }
         let Some(index) = open
             .iter()

@@ -2,7 +2,7 @@
 //! beginning or the end instead.
 
 use driftless_core::error::{Error, ErrorKind};
-use driftless_core::model::{ChangeBatch, Checkpoint, PartitionId, Position, PositionStepping};
+use driftless_core::model::{ChangeBatch, Checkpoint, PartitionId, Position, PositionDerivation};
 
 use crate::faulty_disk::FaultyDisk;
 use crate::format::segment_name;
@@ -129,18 +129,18 @@ fn reader_starts_at_a_sequence_position_checkpoint_or_time() {
 #[test]
 fn empty_journal_is_readable_only_from_its_start() {
     let faulty = FaultyDisk::default();
-    assert_eq!(all(&faulty).1.unwrap(), ReadOutcome::End);
+    assert_eq!(all(&faulty).1.unwrap(), JournalReadOutcome::End);
     assert_eq!(
         rest(JournalReader::at_time(disk(&faulty), keys(None), 5).unwrap())
             .1
             .unwrap(),
-        ReadOutcome::End
+        JournalReadOutcome::End
     );
     assert_eq!(
         rest(JournalReader::at_sequence(disk(&faulty), keys(None), 1).unwrap())
             .1
             .unwrap(),
-        ReadOutcome::End
+        JournalReadOutcome::End
     );
     lost(JournalReader::at_sequence(disk(&faulty), keys(None), 2));
     lost(JournalReader::at_checkpoint(
@@ -179,7 +179,7 @@ fn seek_by_time_works_when_clocks_go_back() {
         let given = reader
             .next(&mut ChangeBatch::unpooled(), usize::MAX, u64::MAX)
             .unwrap();
-        assert_eq!(given == ReadOutcome::End, first == times.len());
+        assert_eq!(given == JournalReadOutcome::End, first == times.len());
     }
 }
 
@@ -198,7 +198,7 @@ fn seek_by_checkpoint_starts_at_the_slowest_partition() {
             child.begin(
                 &PartitionId::new("c"),
                 Position::Start,
-                PositionStepping::Ordinal,
+                PositionDerivation::Ordinal,
             );
             child.resume_at(place(5));
             wrote.push(child);
@@ -262,7 +262,7 @@ fn seek_within_a_transaction_returns_the_rest_of_it() {
         },
     );
     let mut batch = ChangeBatch::unpooled();
-    batch.begin(&partition(), place(1), PositionStepping::Ordinal);
+    batch.begin(&partition(), place(1), PositionDerivation::Ordinal);
     let table = batch.table(&std::sync::Arc::default());
     for key in [b"a", b"b", b"c", b"d"] {
         batch.push(
@@ -283,7 +283,7 @@ fn seek_within_a_transaction_returns_the_rest_of_it() {
             rest(JournalReader::at_checkpoint(disk(&faulty), keys(None), &from).unwrap());
         let rows: Vec<_> = given.iter().flat_map(|run| run[1..].to_vec()).collect();
         assert_eq!(rows, seen(&batch)[1 + passed as usize..]);
-        assert_eq!(end.unwrap(), ReadOutcome::End);
+        assert_eq!(end.unwrap(), JournalReadOutcome::End);
     }
     // The journal does not know this position. It may be before or after the transaction, so the reader returns the
     // transaction.
@@ -354,7 +354,7 @@ fn reader_never_crosses_a_gap_silently() {
         );
         assert_eq!(
             (given.len(), end.unwrap()),
-            (runs, ReadOutcome::End),
+            (runs, JournalReadOutcome::End),
             "{behind}: {given:?}"
         );
     }
@@ -371,7 +371,7 @@ fn gap_before_a_new_partition_is_reported() {
     other.begin(
         &PartitionId::new("z"),
         Position::Start,
-        PositionStepping::Ordinal,
+        PositionDerivation::Ordinal,
     );
     other.resume_at(place(1));
     writer.append(&other, 0).unwrap();
@@ -397,7 +397,7 @@ fn checkpoint_may_keep_or_lack_a_forgotten_partition() {
     parent.begin(
         &PartitionId::new("a"),
         Position::Start,
-        PositionStepping::Ordinal,
+        PositionDerivation::Ordinal,
     );
     parent.resume_at(Position::End);
     writer.append(&parent, 0).unwrap();

@@ -10,7 +10,7 @@ use driftless_core::error::Result;
 use driftless_core::model::UnixMicros;
 
 use crate::codec::{checked_number, kind, put, take};
-use crate::records::{self, DefinedTables, JournalRecord};
+use crate::records::{self, JournalRecord, SegmentTableRegistry};
 use crate::segment_reader::{SegmentReadResult, SegmentReader};
 use crate::{JournalDisk, JournalKeyring};
 
@@ -102,7 +102,8 @@ impl SegmentIndex {
         };
 
         let mut used = 0;
-        let mut decode = || records::decode(&bytes, &mut used, &mut DefinedTables::default()).ok();
+        let mut decode =
+            || records::decode(&bytes, &mut used, &mut SegmentTableRegistry::default()).ok();
         match (decode()?, decode()?) {
             (JournalRecord::State(_), JournalRecord::Index(index)) => Some(index),
             _ => None,

@@ -9,12 +9,12 @@
 use driftless_core::error::{Error, Result};
 
 use crate::codec::NUMBER_MAX;
-use crate::disk::{DiskFile, JournalDisk};
+use crate::disk::{JournalDisk, JournalDiskFile};
 use crate::durable_offset::DurableOffset;
 use crate::encryption::JournalKeyring;
 use crate::format::{
-    BadHead, FIXED, FRAME, FrameHead, LINEAGE_MAX, SegmentHead, VERSION, segment_first,
-    segment_name,
+    FIXED, FRAME, FrameHeader, LINEAGE_MAX, SegmentHeader, SegmentHeaderError, VERSION,
+    segment_first, segment_name,
 };
 use crate::frame::FrameDecoder;
 
@@ -27,7 +27,7 @@ const SKIM: usize = 4 << 10;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SegmentReadResult {
     /// A valid frame.
-    Frame(FrameHead),
+    Frame(FrameHeader),
     /// The segment ends here, and the next one continues.
     Next,
     /// This is the current end of the journal.
@@ -37,14 +37,14 @@ pub(crate) enum SegmentReadResult {
 }
 
 /// What is at an offset of a segment, judged by the bytes of this segment alone.
-enum SegmentProbe {
-    Frame(FrameHead),
+enum SegmentOffsetContent {
+    Frame(FrameHeader),
     End,
     Broken,
 }
 
 pub(crate) struct SegmentReader {
-    file: Box<dyn DiskFile>,
+    file: Box<dyn JournalDiskFile>,
     name: String,
     opener: FrameDecoder,
     /// The offset at which the next frame begins.
@@ -112,7 +112,7 @@ impl SegmentReader {
         }))
     }
 
-    pub(crate) fn head(&self) -> &SegmentHead {
+    pub(crate) fn head(&self) -> &SegmentHeader {
         self.opener.head()
     }
 
@@ -164,7 +164,7 @@ impl SegmentReader {
         disk: &dyn JournalDisk,
         out: &mut Option<&mut Vec<u8>>,
     ) -> Result<SegmentReadResult> {
-        if let SegmentProbe::Frame(head) = self.probe(out)? {
+        if let SegmentOffsetContent::Frame(head) = self.probe(out)? {
             return Ok(SegmentReadResult::Frame(head));
         }
         // Keep this order: read the durable offset file, list the segments, then read the offset again. That finds
@@ -176,16 +176,20 @@ impl SegmentReader {
         self.window.clear();
         self.length = 0;
         match (self.probe(out)?, next_segment) {
-            (SegmentProbe::Frame(head), _) => Ok(SegmentReadResult::Frame(head)),
-            (SegmentProbe::End, None) if settled < self.next => Ok(SegmentReadResult::End),
-            (SegmentProbe::End, Some(first)) if first == self.next => Ok(SegmentReadResult::Next),
-            (SegmentProbe::End, None) => Err(self.damage(&format!(
+            (SegmentOffsetContent::Frame(head), _) => Ok(SegmentReadResult::Frame(head)),
+            (SegmentOffsetContent::End, None) if settled < self.next => Ok(SegmentReadResult::End),
+            (SegmentOffsetContent::End, Some(first)) if first == self.next => {
+                Ok(SegmentReadResult::Next)
+            }
+            (SegmentOffsetContent::End, None) => Err(self.damage(&format!(
                 "frames {} to {settled} are missing at its end",
                 self.next
             ))),
-            (SegmentProbe::End, Some(first)) => Err(self.discontinuity(disk, first)),
-            (SegmentProbe::Broken, None) if settled < self.next => self.classify_broken_frame(),
-            (SegmentProbe::Broken, _) => {
+            (SegmentOffsetContent::End, Some(first)) => Err(self.discontinuity(disk, first)),
+            (SegmentOffsetContent::Broken, None) if settled < self.next => {
+                self.classify_broken_frame()
+            }
+            (SegmentOffsetContent::Broken, _) => {
                 Err(self.damage(&format!("frame {} is damaged", self.next)))
             }
         }
@@ -193,12 +197,12 @@ impl SegmentReader {
 
     /// Reads the frame at the current offset. If the frame is sound, moves past it. Checks the payload only if `out` is
     /// given.
-    fn probe(&mut self, out: &mut Option<&mut Vec<u8>>) -> Result<SegmentProbe> {
+    fn probe(&mut self, out: &mut Option<&mut Vec<u8>>) -> Result<SegmentOffsetContent> {
         if self.at.saturating_add(FRAME as u64) > self.length {
             self.length = self.file_length()?;
         }
         if self.at == self.length {
-            return Ok(SegmentProbe::End);
+            return Ok(SegmentOffsetContent::End);
         }
         if self.at > self.length {
             return Err(damaged(
@@ -208,14 +212,14 @@ impl SegmentReader {
             ));
         }
         let Some(head) = self.head_at(self.at)? else {
-            return Ok(SegmentProbe::Broken);
+            return Ok(SegmentOffsetContent::Broken);
         };
         let end = self.at + FRAME as u64 + u64::from(head.length);
         if end > self.length {
             self.length = self.file_length()?;
         }
         if end > self.length {
-            return Ok(SegmentProbe::Broken);
+            return Ok(SegmentOffsetContent::Broken);
         }
         if head.sequence != self.next {
             return Err(self.damage(&format!(
@@ -228,12 +232,12 @@ impl SegmentReader {
             let begin = (self.at - self.start) as usize + FRAME;
             let payload = self.window.get_mut(begin..begin + head.length as usize);
             if !payload.is_some_and(|payload| self.opener.open(&head, payload, out)) {
-                return Ok(SegmentProbe::Broken);
+                return Ok(SegmentOffsetContent::Broken);
             }
         }
         self.at = end;
         self.next += 1;
-        Ok(SegmentProbe::Frame(head))
+        Ok(SegmentOffsetContent::Frame(head))
     }
 
     fn file_length(&self) -> Result<u64> {
@@ -275,13 +279,13 @@ impl SegmentReader {
         missing(next, first - 1)
     }
 
-    fn head_at(&mut self, at: u64) -> Result<Option<FrameHead>> {
+    fn head_at(&mut self, at: u64) -> Result<Option<FrameHeader>> {
         self.fill(at, FRAME)?;
         let begin = (at - self.start) as usize;
         Ok(self
             .window
             .get(begin..)
-            .and_then(|bytes| FrameHead::decode(bytes, &self.head().salt)))
+            .and_then(|bytes| FrameHeader::decode(bytes, &self.head().salt)))
     }
 
     /// Ensures that the window holds the `count` bytes after the offset `at`, or fewer if the file ends before.
@@ -318,24 +322,24 @@ impl SegmentReader {
 /// Reads the head of the segment in `file`, and returns it as a value and as bytes. Returns `None` if the file ends
 /// within the head.
 fn read_head(
-    file: &dyn DiskFile,
+    file: &dyn JournalDiskFile,
     name: &str,
     first: u64,
-) -> Result<Option<(SegmentHead, Vec<u8>)>> {
+) -> Result<Option<(SegmentHeader, Vec<u8>)>> {
     let mut bytes = vec![0; FIXED + LINEAGE_MAX + 4];
     let length = file
         .read(0, &mut bytes)
         .map_err(|error| unreadable(name, error))?;
     bytes.truncate(length);
-    match SegmentHead::decode(&bytes) {
+    match SegmentHeader::decode(&bytes) {
         Ok((head, end)) if head.first == first => {
             bytes.truncate(end);
             Ok(Some((head, bytes)))
         }
         Ok(_) => Err(damaged(name, 0, "its header does not match its name")),
-        Err(BadHead::Short) => Ok(None),
-        Err(BadHead::Damaged) => Err(damaged(name, 0, "its header is damaged")),
-        Err(BadHead::Version(found)) => Err(Error::config(format!(
+        Err(SegmentHeaderError::Short) => Ok(None),
+        Err(SegmentHeaderError::Damaged) => Err(damaged(name, 0, "its header is damaged")),
+        Err(SegmentHeaderError::Version(found)) => Err(Error::config(format!(
             "cannot read journal segment {name}: it has format {found}, but this version of driftless reads only \
              format {VERSION}"
         ))),
@@ -344,7 +348,7 @@ fn read_head(
 
 /// Returns the head of the segment whose first frame is `first`, or `None` if the file ends within the head. Needs no
 /// key.
-pub(crate) fn head_of(disk: &dyn JournalDisk, first: u64) -> Result<Option<SegmentHead>> {
+pub(crate) fn head_of(disk: &dyn JournalDisk, first: u64) -> Result<Option<SegmentHeader>> {
     let name = segment_name(first);
     let file = disk.open(&name).map_err(|error| unreadable(&name, error))?;
     Ok(read_head(&*file, &name, first)?.map(|(head, _)| head))

@@ -10,20 +10,20 @@ use std::sync::Arc;
 
 use driftless_core::error::{Error, ErrorKind, Result, is_full, is_shortage};
 
-use crate::disk::{DiskFile, JournalDisk};
+use crate::disk::{JournalDisk, JournalDiskFile};
 use crate::durable_offset::{DurableOffset, DurableOffsetFile};
 use crate::format::segment_name;
-use crate::write_buffer::FrameGroup;
+use crate::write_buffer::FrameWriteGroup;
 
 /// Why a write to the disk failed.
-enum WriteFailure {
+enum SegmentWriteFailure {
     /// The disk is full. The writer may try again later.
     Full(io::Error),
     /// Any other error.
     Broken(io::Error),
 }
 
-impl From<io::Error> for WriteFailure {
+impl From<io::Error> for SegmentWriteFailure {
     fn from(error: io::Error) -> Self {
         if is_full(error.kind()) {
             Self::Full(error)
@@ -35,7 +35,7 @@ impl From<io::Error> for WriteFailure {
 
 /// The segment that is being written.
 struct ActiveSegment {
-    file: Box<dyn DiskFile>,
+    file: Box<dyn JournalDiskFile>,
     first: u64,
     /// How many bytes of the segment are durable.
     at: u64,
@@ -46,13 +46,13 @@ pub(crate) struct SegmentWriter {
     pub(crate) disk: Arc<dyn JournalDisk>,
     active: Option<ActiveSegment>,
     /// The group that is being written.
-    pub(crate) group: Option<FrameGroup>,
+    pub(crate) group: Option<FrameWriteGroup>,
     /// How many bytes of the group are durable.
     done: usize,
     /// How many of the group's segment files were already created.
     begun: usize,
     /// Empty buffers for the next group.
-    pub(crate) spare: FrameGroup,
+    pub(crate) spare: FrameWriteGroup,
     /// LIMIT: the size of the write buffer, in bytes. After a write, the group keeps at most twice this much memory.
     keep: usize,
     durable_offset: DurableOffsetFile,
@@ -63,7 +63,7 @@ pub(crate) struct SegmentWriter {
 impl SegmentWriter {
     /// Creates the disk side of a writer. `keep` is the size of the write buffer in bytes.
     pub(crate) fn new(disk: Arc<dyn JournalDisk>, keep: usize) -> Self {
-        let spare = FrameGroup::default();
+        let spare = FrameWriteGroup::default();
         let durable_offset = DurableOffsetFile::default();
         Self {
             disk,
@@ -97,11 +97,11 @@ impl SegmentWriter {
             let left = group.bytes.len() - self.done;
             self.group = Some(group);
             return Err(match failure {
-                WriteFailure::Full(error) => Error::transient(format!(
+                SegmentWriteFailure::Full(error) => Error::transient(format!(
                     "cannot write to the journal: its disk has no room for {left} more bytes"
                 ))
                 .because(error),
-                WriteFailure::Broken(error) => {
+                SegmentWriteFailure::Broken(error) => {
                     let may_pass = is_shortage(&error) || error.kind() == io::ErrorKind::NotFound;
                     let error_kind = *self.dead.insert(if may_pass {
                         ErrorKind::NeedsRestart
@@ -146,7 +146,7 @@ impl SegmentWriter {
     }
 
     /// Writes the rest of the group, segment by segment.
-    fn write_segments(&mut self, group: &FrameGroup) -> Result<(), WriteFailure> {
+    fn write_segments(&mut self, group: &FrameWriteGroup) -> Result<(), SegmentWriteFailure> {
         while self.done < group.bytes.len() {
             if let Some(begin) = group
                 .begins
@@ -176,24 +176,24 @@ impl SegmentWriter {
     }
 }
 
-fn append(active: &mut ActiveSegment, bytes: &[u8]) -> Result<(), WriteFailure> {
+fn append(active: &mut ActiveSegment, bytes: &[u8]) -> Result<(), SegmentWriteFailure> {
     if let Err(error) = active.file.write(active.at, bytes) {
-        let failure = WriteFailure::from(error);
-        if matches!(failure, WriteFailure::Full(_)) {
+        let failure = SegmentWriteFailure::from(error);
+        if matches!(failure, SegmentWriteFailure::Full(_)) {
             // If truncation fails, the next attempt overwrites the partial write. Until then, readers see a torn tail.
             let cut = active.file.cut(active.at);
             cut.or_else(|error| {
                 if is_full(error.kind()) {
                     Ok(())
                 } else {
-                    Err(WriteFailure::Broken(error))
+                    Err(SegmentWriteFailure::Broken(error))
                 }
             })?;
         }
         return Err(failure);
     }
     // Never retry a failed fsync: it may have dropped the data, and the next one could still report success.
-    active.file.sync().map_err(WriteFailure::Broken)?;
+    active.file.sync().map_err(SegmentWriteFailure::Broken)?;
     active.at += bytes.len() as u64;
     Ok(())
 }
@@ -203,12 +203,12 @@ fn create(
     disk: &dyn JournalDisk,
     name: &str,
     head: &[u8],
-) -> Result<Box<dyn DiskFile>, WriteFailure> {
+) -> Result<Box<dyn JournalDiskFile>, SegmentWriteFailure> {
     let unnamed = format!("{name}.new");
     let mut file = disk.create(&unnamed)?;
     file.write(0, head)?;
-    file.sync().map_err(WriteFailure::Broken)?;
+    file.sync().map_err(SegmentWriteFailure::Broken)?;
     disk.rename(&unnamed, name)?;
-    disk.sync_names().map_err(WriteFailure::Broken)?;
+    disk.sync_names().map_err(SegmentWriteFailure::Broken)?;
     Ok(file)
 }

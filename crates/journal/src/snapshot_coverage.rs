@@ -1,7 +1,7 @@
 //! Records which tables a snapshot has, and in which definitions.
 //!
 //! A stream of rows says nothing of a migration, so a restore shows one only if it begins with a later snapshot. The
-//! [`SnapshotCoverage`] of the newest snapshot therefore decides whether another one is due, and what a restore must warn of.
+//! [`SnapshotTableCoverage`] of the newest snapshot therefore decides whether another one is due, and what a restore must warn of.
 //! See `docs/decisions/0038-a-snapshot-follows-each-migration.md`.
 
 use std::collections::BTreeMap;
@@ -13,14 +13,15 @@ use serde::{Deserialize, Serialize};
 
 use crate::codec::{kind, put, put_texts, take, take_texts};
 use crate::{
-    JournalDisk, JournalKeyring, JournalNote, JournalReader, JournalSnapshot, ReadOutcome,
+    JournalDisk, JournalEventRecord, JournalKeyring, JournalReadOutcome, JournalReader,
+    JournalSnapshot,
 };
 
 /// The tables of a snapshot. Empty for a source without [`TableFingerprint`]s.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct SnapshotCoverage {
+pub struct SnapshotTableCoverage {
     /// The tables that the snapshot has, by name.
-    pub(crate) tables: BTreeMap<String, RecordedStamp>,
+    pub(crate) tables: BTreeMap<String, RecordedTableFingerprint>,
     /// How they differ from the source's, and from those of the snapshot before.
     pub differences: TableDifferences,
 }
@@ -38,13 +39,13 @@ pub struct TableDifferences {
 
 /// The texts of a [`TableFingerprint`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct RecordedStamp {
+pub(crate) struct RecordedTableFingerprint {
     id: String,
     fingerprint: String,
     definition: Option<String>,
 }
 
-impl RecordedStamp {
+impl RecordedTableFingerprint {
     fn describes(&self, now: &TableFingerprint) -> bool {
         self.id == now.id
             && (now.is_continuous)(&self.fingerprint, &now.fingerprint)
@@ -53,7 +54,7 @@ impl RecordedStamp {
 }
 
 /// A coverage that names no table, as a backup has it: only the differences are kept there.
-impl From<TableDifferences> for SnapshotCoverage {
+impl From<TableDifferences> for SnapshotTableCoverage {
     fn from(differences: TableDifferences) -> Self {
         Self {
             differences,
@@ -62,7 +63,7 @@ impl From<TableDifferences> for SnapshotCoverage {
     }
 }
 
-impl SnapshotCoverage {
+impl SnapshotTableCoverage {
     /// Describes a snapshot of `tables` that follows the one described by `before`.
     pub(crate) fn new(
         tables: Vec<(String, TableFingerprint)>,
@@ -88,7 +89,7 @@ impl SnapshotCoverage {
                             fingerprint,
                             definition,
                             ..
-                        }| RecordedStamp {
+                        }| RecordedTableFingerprint {
             id,
             fingerprint,
             definition,
@@ -125,12 +126,13 @@ impl SnapshotCoverage {
         JournalReader::at_sequence(Arc::clone(disk), keys.clone(), snapshot.began)?.skip_until(
             snapshot.ended,
             |next, _| {
-                if let ReadOutcome::Note(JournalNote::Covers(coverage)) = next {
+                if let JournalReadOutcome::Note(JournalEventRecord::Covers(coverage)) = next {
                     found.clone_from(coverage);
                 }
                 matches!(
                     next,
-                    ReadOutcome::Note(JournalNote::Covers(_)) | ReadOutcome::Page(_)
+                    JournalReadOutcome::Note(JournalEventRecord::Covers(_))
+                        | JournalReadOutcome::Page(_)
                 )
             },
         )?;
@@ -170,7 +172,7 @@ impl SnapshotCoverage {
             let definition = definition.map(str::to_owned);
             tables.insert(
                 name.to_owned(),
-                RecordedStamp {
+                RecordedTableFingerprint {
                     id,
                     fingerprint,
                     definition,
@@ -214,11 +216,11 @@ pub(crate) mod tests {
         )]
     }
 
-    pub(crate) fn example() -> SnapshotCoverage {
-        SnapshotCoverage::new(
+    pub(crate) fn example() -> SnapshotTableCoverage {
+        SnapshotTableCoverage::new(
             table("1", "a", Some("x")),
             vec!["keyless".into()],
-            &SnapshotCoverage::default(),
+            &SnapshotTableCoverage::default(),
         )
     }
 
@@ -254,7 +256,8 @@ pub(crate) mod tests {
             ),
             ("left out", Vec::new(), "t", &["t"]),
         ] {
-            let found = SnapshotCoverage::new(tables, vec![without.into()], &example()).differences;
+            let found =
+                SnapshotTableCoverage::new(tables, vec![without.into()], &example()).differences;
             assert_eq!(found.altered, altered, "{what}");
             assert_eq!(found.dropped.is_empty(), what != "dropped", "{what}");
         }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use driftless_core::error::{Error, ErrorKind};
 use driftless_core::model::{
-    ChangeBatch, ChangeOp, Checkpoint, PartitionId, Position, PositionStepping, SourceTable,
+    ChangeBatch, ChangeOp, Checkpoint, PartitionId, Position, PositionDerivation, SourceTable,
 };
 use proptest::prelude::*;
 
@@ -15,8 +15,8 @@ use crate::*;
 
 pub(crate) const LINEAGE: &str = "state pg/7/1/s";
 
-pub(crate) fn key(number: u8) -> JournalKey {
-    JournalKey::new(&[number; KEY])
+pub(crate) fn key(number: u8) -> JournalEncryptionKey {
+    JournalEncryptionKey::new(&[number; KEY])
 }
 
 /// Returns keys with the numbers 7 and 8, which read older segments. New segments are encrypted with key `current`, if
@@ -66,7 +66,7 @@ pub(crate) fn place(number: u32) -> Position {
 /// Returns a batch with one change, which leads from the position `number` to the next one.
 pub(crate) fn one(number: u32) -> ChangeBatch {
     let mut batch = ChangeBatch::unpooled();
-    batch.begin(&partition(), place(number), PositionStepping::Ordinal);
+    batch.begin(&partition(), place(number), PositionDerivation::Ordinal);
     let table = batch.table(&Arc::new(SourceTable {
         name: "public.t0".into(),
         shape: vec![0; 3],
@@ -94,7 +94,7 @@ pub(crate) fn put(
     at: i64,
 ) -> ChangeBatch {
     let mut batch = ChangeBatch::unpooled();
-    batch.begin(partition, base, PositionStepping::Ordinal);
+    batch.begin(partition, base, PositionDerivation::Ordinal);
     let table = batch.table(&Arc::default());
     batch.push(ChangeOp::Put, false, table, key, body, at);
     batch.resume_at(place(upto));
@@ -118,7 +118,7 @@ pub(crate) fn seen(batch: &ChangeBatch) -> Vec<String> {
 }
 
 /// Everything that a reader returned, and how it ended.
-pub(crate) type Everything = (Vec<Vec<String>>, Result<ReadOutcome, Error>);
+pub(crate) type Everything = (Vec<Vec<String>>, Result<JournalReadOutcome, Error>);
 
 pub(crate) fn all(faulty: &FaultyDisk) -> Everything {
     rest(JournalReader::at_beginning(disk(faulty), keys(None)).unwrap())
@@ -129,13 +129,13 @@ pub(crate) fn rest(mut reader: JournalReader) -> Everything {
     loop {
         let mut batch = ChangeBatch::unpooled();
         match reader.next(&mut batch, usize::MAX, u64::MAX) {
-            Ok(ReadOutcome::Run) => out.push(seen(&batch)),
-            Ok(ReadOutcome::Page(snapshot)) => {
+            Ok(JournalReadOutcome::Run) => out.push(seen(&batch)),
+            Ok(JournalReadOutcome::Page(snapshot)) => {
                 let mut page = seen(&batch);
                 page.insert(0, format!("page of {snapshot}"));
                 out.push(page);
             }
-            Ok(ReadOutcome::Note(note)) => out.push(vec![format!("{note:?}")]),
+            Ok(JournalReadOutcome::Note(note)) => out.push(vec![format!("{note:?}")]),
             end => return (out, end),
         }
     }
@@ -191,7 +191,7 @@ pub(crate) fn plans() -> impl Strategy<Value = Plan> {
 /// Builds the batch that `plan` describes. The positions of its marks count on from `number`.
 pub(crate) fn batch_of(plan: &Plan, number: &mut u32) -> ChangeBatch {
     let mut batch = ChangeBatch::unpooled();
-    batch.begin(&partition(), place(*number), PositionStepping::Ordinal);
+    batch.begin(&partition(), place(*number), PositionDerivation::Ordinal);
     let name = |n: u8| {
         Arc::new(SourceTable {
             name: format!("public.t{n}"),
@@ -284,7 +284,7 @@ fn waiting_threads_share_the_next_fsync() {
         "one fsync for the first thread, and one for all others"
     );
     let (read, end) = all(&faulty);
-    assert_eq!((read.len(), end.unwrap()), (21, ReadOutcome::End));
+    assert_eq!((read.len(), end.unwrap()), (21, JournalReadOutcome::End));
 }
 
 #[test]
@@ -331,7 +331,7 @@ fn reader_beside_the_writer_sees_only_durable_data() {
             reader
                 .next(&mut given, usize::MAX, writer.durable())
                 .unwrap(),
-            ReadOutcome::End
+            JournalReadOutcome::End
         );
         assert_eq!(reader.needs(), sequence);
         writer.commit().unwrap();
@@ -344,7 +344,7 @@ fn reader_beside_the_writer_sees_only_durable_data() {
             reader
                 .next(&mut given, usize::MAX, writer.durable())
                 .unwrap(),
-            ReadOutcome::Run
+            JournalReadOutcome::Run
         );
         assert_eq!(seen(&given), seen(&batch));
     }
@@ -376,7 +376,7 @@ fn change_after_the_end_of_its_partition_is_refused() {
     let faulty = FaultyDisk::default();
     let writer = open(&faulty, options(1 << 20, None));
     let mut batch = ChangeBatch::unpooled();
-    batch.begin(&partition(), Position::Start, PositionStepping::Ordinal);
+    batch.begin(&partition(), Position::Start, PositionDerivation::Ordinal);
     batch.resume_at(Position::End);
     let table = batch.table(&Arc::default());
     batch.push(ChangeOp::Put, false, table, b"k", b"", 0);
@@ -521,7 +521,7 @@ fn large_batch_is_written_in_frames_and_read_in_pieces() {
     batch.begin(
         &PartitionId::new("p"),
         Position::Start,
-        PositionStepping::Ordinal,
+        PositionDerivation::Ordinal,
     );
     let table = batch.table(&Arc::default());
     for number in 0..5000u32 {
@@ -550,7 +550,7 @@ fn large_batch_is_written_in_frames_and_read_in_pieces() {
         let mut points = Vec::new();
         let mut base = Position::Start;
         let mut piece = ChangeBatch::unpooled();
-        while reader.next(&mut piece, fill, u64::MAX).unwrap() == ReadOutcome::Run {
+        while reader.next(&mut piece, fill, u64::MAX).unwrap() == JournalReadOutcome::Run {
             assert_eq!(*piece.base(), base, "each piece continues the previous one");
             assert!(piece.bytes() <= fill.saturating_add(1004));
             base = piece.reached();
@@ -583,7 +583,7 @@ fn frames_are_packed_only_if_that_delays_nothing() {
             },
         );
         let mut batch = ChangeBatch::unpooled();
-        batch.begin(&partition(), place(0), PositionStepping::Ordinal);
+        batch.begin(&partition(), place(0), PositionDerivation::Ordinal);
         let table = batch.table(&Arc::default());
         for _ in 0..rows {
             batch.push(ChangeOp::Put, false, table, b"k", &[b'x'; 1000], 0);
@@ -653,7 +653,7 @@ fn buffer_of_a_large_change_is_freed() {
             reader
                 .next(&mut ChangeBatch::unpooled(), 1 << 20, u64::MAX)
                 .unwrap(),
-            ReadOutcome::Run
+            JournalReadOutcome::Run
         );
         assert_eq!(
             held(&reader) > LARGE,
@@ -672,10 +672,10 @@ fn reader_stays_correct_beside_an_active_writer() {
     const BATCHES: u32 = 600;
     let place = tempfile::tempdir().unwrap();
     let path = place.path().join("journal");
-    let folder: Arc<dyn JournalDisk> = Arc::new(LocalDisk::own(&path).unwrap());
+    let folder: Arc<dyn JournalDisk> = Arc::new(LocalJournalDisk::own(&path).unwrap());
     let (writer, _) = JournalWriter::open(folder, options(2000, Some(7))).unwrap();
-    let cursor = |sequence| ReaderCursor::new("reader", sequence, 0);
-    cursor(1).write(&LocalDisk::at(&path)).unwrap();
+    let cursor = |sequence| JournalReaderCursor::new("reader", sequence, 0);
+    cursor(1).write(&LocalJournalDisk::at(&path)).unwrap();
     std::thread::scope(|scope| {
         scope.spawn(|| {
             for number in 0..BATCHES {
@@ -699,7 +699,7 @@ fn reader_stays_correct_beside_an_active_writer() {
             writer.commit().unwrap();
         });
         // Read the journal as another process does.
-        let disk: Arc<dyn JournalDisk> = Arc::new(LocalDisk::at(&path));
+        let disk: Arc<dyn JournalDisk> = Arc::new(LocalJournalDisk::at(&path));
         let mut reader = JournalReader::at_sequence(Arc::clone(&disk), keys(None), 1).unwrap();
         let mut number = 0;
         while number < BATCHES {
@@ -710,19 +710,19 @@ fn reader_stays_correct_beside_an_active_writer() {
                 .next(&mut batch, usize::MAX, settled.unwrap_or(0))
                 .unwrap()
             {
-                ReadOutcome::Run => {
+                JournalReadOutcome::Run => {
                     assert_eq!(seen(&batch), seen(&one(number)));
                     number += 1;
                     if number % 70 == 0 {
                         cursor(reader.needs()).write(&*disk).unwrap();
                     }
                 }
-                given => assert_eq!(given, ReadOutcome::End),
+                given => assert_eq!(given, JournalReadOutcome::End),
             }
         }
     });
     assert!(
-        JournalReader::at_sequence(Arc::new(LocalDisk::at(&path)), keys(None), 1).is_err(),
+        JournalReader::at_sequence(Arc::new(LocalJournalDisk::at(&path)), keys(None), 1).is_err(),
         "retention must have removed the beginning"
     );
 }
@@ -741,11 +741,11 @@ fn closing_makes_the_mark_durable() {
 fn a_released_folder_has_room_for_another_writer_and_only_reads() {
     let place = tempfile::tempdir().unwrap();
     let path = place.path().join("journal");
-    let first = LocalDisk::own(&path).unwrap();
+    let first = LocalJournalDisk::own(&path).unwrap();
     first.create("a").unwrap();
     first.release();
 
-    let _second = LocalDisk::own(&path).unwrap();
+    let _second = LocalJournalDisk::own(&path).unwrap();
     assert!(first.open("a").unwrap().write(0, b"x").is_err());
     assert!(
         first.create("b").is_err() && first.rename("a", "b").is_err() && first.remove("a").is_err()
@@ -762,8 +762,8 @@ fn folder_is_private_and_has_one_writer() {
     let allow = |path: &std::path::Path, mode| {
         std::fs::set_permissions(path, std::fs::Permissions::from_mode(mode)).unwrap();
     };
-    let folder: Arc<dyn JournalDisk> = Arc::new(LocalDisk::own(&path).unwrap());
-    let second = LocalDisk::own(&path).err().unwrap();
+    let folder: Arc<dyn JournalDisk> = Arc::new(LocalJournalDisk::own(&path).unwrap());
+    let second = LocalJournalDisk::own(&path).err().unwrap();
     assert_eq!(second.kind(), ErrorKind::Config);
     assert!(
         second.to_string().contains("another process writes there"),
@@ -776,25 +776,28 @@ fn folder_is_private_and_has_one_writer() {
         writer.commit().unwrap();
         wrote.push(seen(&one(number)));
     }
-    ReaderCursor::new("a/b", 1, 0).write(&*folder).unwrap();
+    JournalReaderCursor::new("a/b", 1, 0)
+        .write(&*folder)
+        .unwrap();
     assert_eq!(mode(&path), 0o700);
     for entry in std::fs::read_dir(&path).unwrap() {
         assert_eq!(mode(&entry.unwrap().path()), 0o600);
     }
-    let reader = JournalReader::at_beginning(Arc::new(LocalDisk::at(&path)), keys(None)).unwrap();
+    let reader =
+        JournalReader::at_beginning(Arc::new(LocalJournalDisk::at(&path)), keys(None)).unwrap();
     assert_eq!(rest(reader).0, wrote);
     drop((writer, folder));
     // A file that other users can read is refused, and the error says what to do.
     let first = path.join(segment_name(1));
     allow(&first, 0o640);
-    let error = LocalDisk::own(&path).err().unwrap();
+    let error = LocalJournalDisk::own(&path).err().unwrap();
     assert!(
         error.to_string().contains("chmod 600") && error.to_string().contains(&segment_name(1)),
         "{error}"
     );
     allow(&first, 0o600);
     allow(&path, 0o750);
-    let error = LocalDisk::own(&path).err().unwrap();
+    let error = LocalJournalDisk::own(&path).err().unwrap();
     assert!(
         error.kind() == ErrorKind::Config && error.to_string().contains("chmod 700"),
         "{error}"
@@ -805,7 +808,7 @@ fn folder_is_private_and_has_one_writer() {
         "driftless changes no mode by itself: the folder may be the wrong one"
     );
     allow(&path, 0o700);
-    LocalDisk::own(&path).unwrap();
+    LocalJournalDisk::own(&path).unwrap();
 }
 
 proptest! {
@@ -833,7 +836,7 @@ let mut wrote = Vec::new();
         }
         writer.commit().unwrap();
         let (read, end) = all(&faulty);
-        prop_assert_eq!(end.unwrap(), ReadOutcome::End);
+        prop_assert_eq!(end.unwrap(), JournalReadOutcome::End);
         let rows: Vec<_> = read.into_iter().flat_map(|mut run| run.split_off(1)).collect();
         prop_assert_eq!(rows, wrote);
         prop_assert_eq!(verify(&faulty, u64::MAX).damage, Vec::<String>::new());

@@ -7,17 +7,17 @@ use driftless_core::error::{Error, ErrorKind, Result};
 use driftless_core::model::{ChangeBatch, Position, UnixMicros};
 use driftless_core::timing::went_back;
 
-use crate::batch_pieces::BatchPiece;
-use crate::format::{FrameHead, RECORDS_MAX, SegmentHead, SegmentSalt};
+use crate::batch_pieces::BatchSubrange;
+use crate::format::{FrameHeader, RECORDS_MAX, SegmentHeader, SegmentSalt};
 use crate::frame::FrameEncoder;
 use crate::options::{Compression, JournalOptions};
 use crate::records::{
-    CommitTimeRange, DefinedTables, JournalNote, JournalState, TABLES_MAX, {self},
+    CommitTimeRange, JournalEventRecord, JournalState, SegmentTableRegistry, TABLES_MAX, {self},
 };
 use crate::segment_index::{QuietStretch, SegmentIndex};
 
 /// The point in a group of frames at which a new segment begins.
-pub(crate) struct SegmentStart {
+pub(crate) struct SegmentRolloverPoint {
     /// The offset of the segment's first frame in the group's bytes.
     pub(crate) at: usize,
     /// The sequence of the segment's first frame, which is also in its file name.
@@ -27,10 +27,10 @@ pub(crate) struct SegmentStart {
 
 /// Frames that are written to the disk together.
 #[derive(Default)]
-pub(crate) struct FrameGroup {
+pub(crate) struct FrameWriteGroup {
     pub(crate) bytes: Vec<u8>,
     /// The segments that begin within the group, in order.
-    pub(crate) begins: Vec<SegmentStart>,
+    pub(crate) begins: Vec<SegmentRolloverPoint>,
     /// The sequence of the group's last frame.
     pub(crate) last: u64,
 }
@@ -38,7 +38,7 @@ pub(crate) struct FrameGroup {
 /// The segment to which new frames belong.
 struct OpenSegment {
     sealer: FrameEncoder,
-    tables: DefinedTables,
+    tables: SegmentTableRegistry,
     made: UnixMicros,
     /// Size of the segment so far, in bytes.
     size: u64,
@@ -47,7 +47,7 @@ struct OpenSegment {
 
 /// What the index needs to know of the frame that is being filled.
 #[derive(Default)]
-struct FrameContents {
+struct PendingFrameSummary {
     /// Whether it has anything that a [`QuietStretch`] may not have.
     is_eventful: bool,
     heartbeats: u64,
@@ -64,12 +64,12 @@ pub(crate) struct WriteBuffer {
     /// The records of the frame that is being filled.
     pub(crate) records: Vec<u8>,
     span: CommitTimeRange,
-    contents: FrameContents,
+    contents: PendingFrameSummary,
     /// The index of the segment that has just ended.
     closed: Option<SegmentIndex>,
     /// The last snapshot that is a roll-up.
     roll_up: Option<u64>,
-    pub(crate) waiting: FrameGroup,
+    pub(crate) waiting: FrameWriteGroup,
     /// How many bytes are being written to the disk.
     pub(crate) under_way: usize,
     /// Whether the disk is faster than compression.
@@ -96,10 +96,10 @@ impl WriteBuffer {
             salt,
             records: Vec::new(),
             span: CommitTimeRange::default(),
-            contents: FrameContents::default(),
+            contents: PendingFrameSummary::default(),
             closed: None,
             roll_up: None,
-            waiting: FrameGroup::default(),
+            waiting: FrameWriteGroup::default(),
             under_way: 0,
             quick: false,
             next: last + 1,
@@ -148,8 +148,8 @@ impl WriteBuffer {
         fits(batch)?;
         let reached = &self.state.reached;
         let piece = match reached.names(&batch.partition) {
-            true => BatchPiece::after(batch, reached.get(&batch.partition))?,
-            false => Some(BatchPiece::whole(batch)),
+            true => BatchSubrange::after(batch, reached.get(&batch.partition))?,
+            false => Some(BatchSubrange::whole(batch)),
         };
         let Some(piece) = piece else {
             return Ok(self.last());
@@ -170,7 +170,7 @@ impl WriteBuffer {
         self.require_room()?;
         fits(batch)?;
         self.require_open_snapshot(snapshot)?;
-        self.pieces(batch, BatchPiece::whole(batch), Some(snapshot), now)
+        self.pieces(batch, BatchSubrange::whole(batch), Some(snapshot), now)
     }
 
     /// Fails if `snapshot` is not the one that is being written.
@@ -194,12 +194,11 @@ impl WriteBuffer {
 
     /// Turns `note` into a record, and returns the sequence of its frame. A `Began` note starts a new frame, because
     /// readers may start at a snapshot. A `Gap` note ends the segment, because positions may repeat after a gap.
-    pub(crate) fn note(&mut self, note: &JournalNote, now: UnixMicros) -> Result<u64> {
+    pub(crate) fn note(&mut self, note: &JournalEventRecord, now: UnixMicros) -> Result<u64> {
         self.require_room()?;
         // A search reads the notes of every roll-up, with all that shares their frames.
-        let ends_roll_up =
-            matches!(note, JournalNote::Ended { snapshot, .. } if self.roll_up == Some(*snapshot));
-        if ends_roll_up || matches!(note, JournalNote::Began { .. }) {
+        let ends_roll_up = matches!(note, JournalEventRecord::Ended { snapshot, .. } if self.roll_up == Some(*snapshot));
+        if ends_roll_up || matches!(note, JournalEventRecord::Began { .. }) {
             self.seal();
         }
         self.roll_if_due(0, now)?;
@@ -207,15 +206,15 @@ impl WriteBuffer {
         records::encode_note(&mut self.records, note);
         let sequence = self.next;
         self.state.apply(note, sequence);
-        self.contents.is_eventful |= !matches!(note, JournalNote::Released(_));
-        if matches!(note, JournalNote::RolledUp { .. }) {
+        self.contents.is_eventful |= !matches!(note, JournalEventRecord::Released(_));
+        if matches!(note, JournalEventRecord::RolledUp { .. }) {
             self.roll_up = self.state.open_snapshot();
             self.seal();
         }
         if ends_roll_up {
             self.seal();
         }
-        if matches!(note, JournalNote::Gap { .. }) {
+        if matches!(note, JournalEventRecord::Gap { .. }) {
             self.roll()?;
         }
         Ok(sequence)
@@ -223,7 +222,7 @@ impl WriteBuffer {
 
     /// Takes all waiting frames for the caller to write to the disk. Returns `None` if no frame waits. Reuses the empty
     /// buffers of `spare` to collect the next frames.
-    pub(crate) fn take(&mut self, spare: &mut FrameGroup) -> Option<FrameGroup> {
+    pub(crate) fn take(&mut self, spare: &mut FrameWriteGroup) -> Option<FrameWriteGroup> {
         self.seal();
         if self.waiting.bytes.is_empty() {
             return None;
@@ -254,7 +253,7 @@ impl WriteBuffer {
     fn pieces(
         &mut self,
         batch: &ChangeBatch,
-        mut piece: BatchPiece,
+        mut piece: BatchSubrange,
         snapshot: Option<u64>,
         now: UnixMicros,
     ) -> Result<u64> {
@@ -272,7 +271,7 @@ impl WriteBuffer {
     fn take_pieces(
         &mut self,
         batch: &ChangeBatch,
-        rest: &mut BatchPiece,
+        rest: &mut BatchSubrange,
         snapshot: Option<u64>,
         now: UnixMicros,
     ) -> Result<u64> {
@@ -319,7 +318,7 @@ impl WriteBuffer {
         }
     }
 
-    fn classify(&mut self, batch: &ChangeBatch, piece: &BatchPiece, snapshot: Option<u64>) {
+    fn classify(&mut self, batch: &ChangeBatch, piece: &BatchSubrange, snapshot: Option<u64>) {
         let contents = &mut self.contents;
         match &self.options.items {
             Some(_) if snapshot.is_some() => {
@@ -369,14 +368,14 @@ impl WriteBuffer {
         }
         let salt = (self.options.salt)();
         let options = &self.options;
-        let head = SegmentHead {
+        let head = SegmentHeader {
             lineage: options.lineage.clone(),
             first: self.next,
             made: now,
             key: options
                 .keys
                 .current()
-                .map(super::encryption::JournalKey::id),
+                .map(super::encryption::JournalEncryptionKey::id),
             salt,
             previous: self.salt,
         };
@@ -384,7 +383,7 @@ impl WriteBuffer {
         let sealer = FrameEncoder::new(&head, &bytes, &options.keys)?;
         self.open = Some(OpenSegment {
             sealer,
-            tables: DefinedTables::default(),
+            tables: SegmentTableRegistry::default(),
             made: now,
             size: bytes.len() as u64,
             index: SegmentIndex {
@@ -393,7 +392,7 @@ impl WriteBuffer {
             },
         });
         self.salt = salt;
-        self.waiting.begins.push(SegmentStart {
+        self.waiting.begins.push(SegmentRolloverPoint {
             at: self.waiting.bytes.len(),
             first: self.next,
             head: bytes,
@@ -416,12 +415,12 @@ impl WriteBuffer {
             .open
             .as_mut()
             .expect("a record must belong to an open segment");
-        let head = FrameHead {
+        let head = FrameHeader {
             sequence: self.next,
             settled: self.durable,
             earliest: self.span.earliest,
             latest: self.span.latest,
-            ..FrameHead::default()
+            ..FrameHeader::default()
         };
         // [`Compression::WherePays`] packs every frame that is not full, because that delays nothing. It packs full frames
         // only while they wait for a slow disk: if the disk is idle, packing would delay them.

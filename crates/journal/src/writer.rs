@@ -15,17 +15,17 @@ use crate::codec::JournalSnapshot;
 use crate::crash_recovery::{RecoveredJournal, recover};
 use crate::disk::JournalDisk;
 use crate::options::JournalOptions;
-use crate::records::JournalNote;
+use crate::records::JournalEventRecord;
 use crate::segment_writer::SegmentWriter;
 use crate::write_buffer::WriteBuffer;
 
 /// The writer of a journal. Cheap to clone; all clones share one writer. When the last clone is dropped, uncommitted
 /// data is lost.
 #[derive(Clone)]
-pub struct JournalWriter(Arc<WriterState>);
+pub struct JournalWriter(Arc<JournalWriterState>);
 
 /// Lock order: a caller that holds `back` may lock `front`, but never the other way round.
-struct WriterState {
+struct JournalWriterState {
     front: Mutex<WriteBuffer>,
     back: Mutex<SegmentWriter>,
     durable: AtomicU64,
@@ -44,7 +44,7 @@ impl JournalWriter {
     ) -> Result<(Self, RecoveredJournal)> {
         let (found, state, salt) = recover(&disk, &options)?;
         let back = SegmentWriter::new(disk, options.waiting_bytes);
-        let shared = WriterState {
+        let shared = JournalWriterState {
             durable: AtomicU64::new(found.last),
             front: Mutex::new(WriteBuffer::new(options, found.last, salt, state)),
             back: Mutex::new(back),
@@ -102,7 +102,7 @@ impl JournalWriter {
         let mut front = self.front();
         let snapshot = front.state.last_snapshot + 1;
         front.note(
-            &JournalNote::Began {
+            &JournalEventRecord::Began {
                 snapshot,
                 at: now,
                 head: head.clone(),
@@ -125,7 +125,7 @@ impl JournalWriter {
     ///
     /// # Errors
     /// As [`JournalWriter::append`].
-    pub fn append_note(&self, note: &JournalNote, now: UnixMicros) -> Result<u64> {
+    pub fn append_note(&self, note: &JournalEventRecord, now: UnixMicros) -> Result<u64> {
         self.front().note(note, now)
     }
 
@@ -149,7 +149,7 @@ impl JournalWriter {
             return Err(Error::transient(text));
         }
         front.note(
-            &JournalNote::Ended {
+            &JournalEventRecord::Ended {
                 snapshot,
                 at: now,
                 whole,
@@ -174,7 +174,7 @@ impl JournalWriter {
         let mut front = self.front();
         let lost = positions(&front, partitions);
         front.note(
-            &JournalNote::Gap {
+            &JournalEventRecord::Gap {
                 at: now,
                 why: why.to_owned(),
                 lost,
@@ -194,7 +194,7 @@ impl JournalWriter {
         now: UnixMicros,
     ) -> Result<u64> {
         self.front()
-            .note(&JournalNote::Continued { at, without }, now)
+            .note(&JournalEventRecord::Continued { at, without }, now)
     }
 
     /// Records that the journal stops tracking these `partitions`, which have ended.
@@ -204,14 +204,15 @@ impl JournalWriter {
     pub fn forget(&self, partitions: &[PartitionId], now: UnixMicros) -> Result<u64> {
         let mut front = self.front();
         let positions = positions(&front, partitions);
-        front.note(&JournalNote::Forgot(positions), now)
+        front.note(&JournalEventRecord::Forgot(positions), now)
     }
 
     /// Records that the source may discard its history up to `upto`. Readers must accept this record of
     /// the format, but the product does not write it.
     #[cfg(test)]
     pub(crate) fn released(&self, upto: &Checkpoint, now: UnixMicros) -> Result<u64> {
-        self.front().note(&JournalNote::Released(upto.clone()), now)
+        self.front()
+            .note(&JournalEventRecord::Released(upto.clone()), now)
     }
 
     /// Replaces the keys. The next record begins a new segment, which is encrypted with the current key of `keys`.

@@ -1,7 +1,7 @@
 //! Creates the clients of librdkafka, runs their blocking calls, and translates their errors.
 //!
 //! librdkafka reconnects by itself, so a call to a broker that cannot be reached only times out. The cause arrives
-//! separately, as an event. [`ClientCallbacks`] keeps the last such event for the error message.
+//! separately, as an event. [`KafkaClientCallbacks`] keeps the last such event for the error message.
 
 use driftless_core::error::{Error, Result};
 use driftless_core::source::BoxedFuture;
@@ -86,13 +86,13 @@ impl KafkaConnectionSettings {
 }
 
 /// Receives the callbacks of a client, and keeps the last error that the client has reported as an event.
-pub(crate) struct ClientCallbacks<T = ()> {
+pub(crate) struct KafkaClientCallbacks<T = ()> {
     last_error: Mutex<Option<(Code, String)>>,
     /// Data for the callbacks of a producer or of a consumer group's member.
     pub(crate) data: T,
 }
 
-impl<T: Send + Sync> ClientContext for ClientCallbacks<T> {
+impl<T: Send + Sync> ClientContext for KafkaClientCallbacks<T> {
     fn log(&self, _: RDKafkaLogLevel, facility: &str, message: &str) {
         tracing::debug!(facility, "librdkafka: {message}");
     }
@@ -110,9 +110,9 @@ impl<T: Send + Sync> ClientContext for ClientCallbacks<T> {
     }
 }
 
-impl ConsumerContext for ClientCallbacks {}
+impl ConsumerContext for KafkaClientCallbacks {}
 
-impl<T> ClientCallbacks<T> {
+impl<T> KafkaClientCallbacks<T> {
     pub(crate) fn new(data: T) -> Self {
         Self {
             last_error: Mutex::default(),

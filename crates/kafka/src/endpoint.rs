@@ -25,7 +25,7 @@ use crate::sink::{
     CapturedSourceCatalog, KafkaSink, {self},
 };
 use crate::source::KafkaSource;
-use crate::store::{CapturedHeartbeats, KafkaStore, TopicRole};
+use crate::store::{CapturedHeartbeats, KafkaStore, TopicAccessRole};
 use crate::topic::KafkaTopic;
 use crate::topic::group::GroupConsumer;
 use crate::{convert, topic_admin};
@@ -54,14 +54,14 @@ pub(crate) fn source(
         index: Arc::clone(&index),
         prefetch: pipeline.memory / 8,
     };
-    let role = TopicRole::Applier(Arc::clone(&partition));
+    let role = TopicAccessRole::Applier(Arc::clone(&partition));
     let store = KafkaStore {
         topic: Arc::clone(&topic),
         index,
         role: role.clone(),
     };
     Ok(SourceEndpoint {
-        inspector: Arc::new(TopicSide { topic, role }),
+        inspector: Arc::new(KafkaInspector { topic, role }),
         topic: Some(partition),
         ..SourceEndpoint::new(
             format!("{place}/{}", slice.index),
@@ -78,7 +78,7 @@ pub(crate) fn sink(
     let (place, topic) = open(settings, pipeline)?;
     let index = Arc::new(TopicRowIndex::new(&topic, None, pipeline.state_dir.clone()));
     let catalog = Arc::new(catalog(topic.options.layout, pipeline)?);
-    let role = TopicRole::Capture(Arc::clone(&catalog));
+    let role = TopicAccessRole::Capture(Arc::clone(&catalog));
     let store = KafkaStore {
         topic: Arc::clone(&topic),
         index: Arc::clone(&index),
@@ -91,7 +91,7 @@ pub(crate) fn sink(
         memory: pipeline.memory,
     };
     Ok(SinkEndpoint {
-        inspector: Arc::new(TopicSide { topic, role }),
+        inspector: Arc::new(KafkaInspector { topic, role }),
         topic: Some(catalog),
         ..SinkEndpoint::new(place, Arc::new(sink), Arc::new(store))
     })
@@ -147,12 +147,12 @@ fn catalog(layout: DataLayout, pipeline: &PipelineOptions<'_>) -> Result<Capture
 }
 
 /// Implements [`BackendInspector`] for a side that is a topic.
-struct TopicSide {
+struct KafkaInspector {
     topic: Arc<KafkaTopic>,
-    role: TopicRole,
+    role: TopicAccessRole,
 }
 
-impl BackendInspector for TopicSide {
+impl BackendInspector for KafkaInspector {
     /// Returns the identity that the first capture gave the topic.
     fn identity(&self) -> BoxedFuture<'_, Option<String>> {
         let role = self.role.clone();
@@ -167,7 +167,7 @@ impl BackendInspector for TopicSide {
         let role = self.role.clone();
         self.topic.run(move |topic| {
             let mut found = Vec::from_iter(missing_key(topic));
-            let TopicRole::Applier(partition) = role else {
+            let TopicAccessRole::Applier(partition) = role else {
                 return topic.read().map(|_| found);
             };
             let state = partition.state()?;

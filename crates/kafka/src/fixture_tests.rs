@@ -12,9 +12,9 @@ use driftless_core::model::PipelineId;
 use serde_json::{Value, json};
 
 use crate::convert;
-use crate::ledger::{CaptureState, RecordSerial, STATE};
-use crate::record_format::{RecordEffect, RecordHeader};
-use crate::record_seal::{RecordSealer, TopicKeys};
+use crate::ledger::{RecordSequenceNumber, STATE, TopicCaptureState};
+use crate::record_format::{KafkaRecordHeader, KafkaRecordOperation};
+use crate::record_seal::{RecordSealer, TopicEncryptionKeys};
 
 /// Returns each topic of each release.
 fn topics() -> Vec<Value> {
@@ -39,7 +39,7 @@ fn bytes(field: &Value) -> Vec<u8> {
 }
 
 /// Returns the serial, the header and the value of a record, whose seal must be valid.
-fn open(seal: &mut RecordSealer, record: &Value) -> (RecordSerial, Vec<u8>, Vec<u8>) {
+fn open(seal: &mut RecordSealer, record: &Value) -> (RecordSequenceNumber, Vec<u8>, Vec<u8>) {
     let [key, header, value] = ["key", "header", "value"].map(|field| bytes(&record[field]));
     let mut plain = Vec::new();
     let opened = seal.open((0, &key), &header, &value, &mut plain);
@@ -49,7 +49,11 @@ fn open(seal: &mut RecordSealer, record: &Value) -> (RecordSerial, Vec<u8>, Vec<
 
 fn sealer(topic: &Value, suffix: &str, identity: &str) -> RecordSealer {
     let key = topic["key"].as_str();
-    let key = key.map(|text| Arc::new(TopicKeys::new(&encryption_key::decode(text).unwrap())));
+    let key = key.map(|text| {
+        Arc::new(TopicEncryptionKeys::new(
+            &encryption_key::decode(text).unwrap(),
+        ))
+    });
     let name = format!("{}{suffix}", topic["topic"].as_str().unwrap());
     RecordSealer::new(key, true, &name, identity)
 }
@@ -60,7 +64,7 @@ fn state_of(topic: &Value) -> Vec<u8> {
     state
 }
 
-fn change_of(header: &RecordHeader<'_>, value: &[u8]) -> Value {
+fn change_of(header: &KafkaRecordHeader<'_>, value: &[u8]) -> Value {
     let key = str::from_utf8(header.key).unwrap();
     let mut scratch = Vec::new();
     let Some(body) = header.body(value, &mut scratch).unwrap() else {
@@ -79,21 +83,21 @@ fn change_of(header: &RecordHeader<'_>, value: &[u8]) -> Value {
 #[test]
 fn topics_of_each_release_give_their_state_and_changes() {
     for topic in topics() {
-        let state = CaptureState::decode(&state_of(&topic)).unwrap();
+        let state = TopicCaptureState::decode(&state_of(&topic)).unwrap();
         let record = state.record(&PipelineId::new("capture")).unwrap();
         assert!(state.is_whole && state.contents == "cluster", "{state:?}");
         assert!(!record.frontier().tail().is_empty(), "{record:?}");
 
         let mut seal = sealer(&topic, "", &state.identity);
         let mut changes = Vec::new();
-        let mut last = RecordSerial::default();
+        let mut last = RecordSequenceNumber::default();
         for record in topic["records"].as_array().unwrap() {
             let (serial, header, value) = open(&mut seal, record);
             assert!(serial > last);
             last = serial;
 
-            let header = RecordHeader::decode(&header).unwrap();
-            if header.effect != RecordEffect::Tombstone {
+            let header = KafkaRecordHeader::decode(&header).unwrap();
+            if header.effect != KafkaRecordOperation::Tombstone {
                 changes.push(change_of(&header, &value));
             }
         }
@@ -107,7 +111,7 @@ fn a_newer_state_is_refused() {
     let mut state: Value = serde_json::from_slice(&state_of(&topics()[0])).unwrap();
     state["format"] = 3.into();
 
-    let error = CaptureState::decode(state.to_string().as_bytes()).unwrap_err();
+    let error = TopicCaptureState::decode(state.to_string().as_bytes()).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Config);
     assert!(error.to_string().contains("has format 3"), "{error}");
 }

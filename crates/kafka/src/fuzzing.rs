@@ -4,18 +4,18 @@ use std::sync::Arc;
 
 use driftless_core::convert::columns::{ColumnReader as _, ItemColumns};
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{ChangeBatch, ChangeOp, DataLayout, PositionStepping, RowChange};
+use driftless_core::model::{ChangeBatch, ChangeOp, DataLayout, PositionDerivation, RowChange};
 use driftless_core::timing::TimingSettings;
 use memchr::memmem;
 
 use crate::connect::KafkaConnectionSettings;
 use crate::convert;
-use crate::ledger::{self, CaptureState, PartitionPosition, RecordSerial};
+use crate::ledger::{self, PartitionPosition, RecordSequenceNumber, TopicCaptureState};
 use crate::partition::PartitionHandle;
-use crate::record_format::{RecordFormat, RecordHeader, TableRecordEncoder};
-use crate::record_seal::{RecordAddress, TopicKeys, UnsealedRecord};
+use crate::record_format::{KafkaRecordFormat, KafkaRecordHeader, TableRecordEncoder};
+use crate::record_seal::{RecordAddress, TopicEncryptionKeys, UnsealedRecord};
 use crate::source::PartitionFollower;
-use crate::topic::{CaptureMetadata, KafkaTopic, TopicOptions};
+use crate::topic::{KafkaTopic, TopicCaptureMetadata, TopicOptions};
 
 const SEPARATOR: &[u8] = b"\n--\n";
 const ADDRESS: RecordAddress<'static> = (0, b"key");
@@ -39,7 +39,7 @@ pub fn kafka_records(input: &[u8]) -> Result<()> {
     };
     let topic = Arc::new(topic(settings));
 
-    let state = Arc::new(CaptureState::decode(state)?);
+    let state = Arc::new(TopicCaptureState::decode(state)?);
     state.delay(0);
     state.has_lost(0, (0, 0));
     assert_eq!(
@@ -51,10 +51,10 @@ pub fn kafka_records(input: &[u8]) -> Result<()> {
     let again = ledger::decode_table(ledger::encode_table(&table).as_bytes());
     assert_eq!(again.ok().as_ref(), Some(&table));
     let tables = state.tables.values().map(|id| (*id, Arc::clone(&table)));
-    let metadata = CaptureMetadata {
+    let metadata = TopicCaptureMetadata {
         state: Some(Arc::clone(&state)),
         tables: Arc::new(tables.collect()),
-        ..CaptureMetadata::default()
+        ..TopicCaptureMetadata::default()
     };
 
     let partition = Arc::new(PartitionHandle {
@@ -68,7 +68,7 @@ pub fn kafka_records(input: &[u8]) -> Result<()> {
     batch.begin(
         &state.partition(0),
         state.ends[0].position(),
-        PositionStepping::Ordinal,
+        PositionDerivation::Ordinal,
     );
 
     let mut seal = topic.seal(&state);
@@ -123,8 +123,8 @@ fn topic(settings: &[u8]) -> KafkaTopic {
         },
         partitions: 1,
         replication_factor: None,
-        format: RecordFormat::default(),
-        key: has(b"key").then(|| Arc::new(TopicKeys::new(&[7; 32]))),
+        format: KafkaRecordFormat::default(),
+        key: has(b"key").then(|| Arc::new(TopicEncryptionKeys::new(&[7; 32]))),
         compression: "none",
         group: None,
     })
@@ -133,7 +133,7 @@ fn topic(settings: &[u8]) -> KafkaTopic {
 fn unsealed<'a>(header: &'a [u8], value: &'a [u8]) -> Option<UnsealedRecord<'a>> {
     let (epoch, rest) = header.get(1..)?.split_first_chunk()?;
     let (sequence, header) = rest.split_first_chunk()?;
-    let serial = RecordSerial {
+    let serial = RecordSequenceNumber {
         epoch: u64::from_be_bytes(*epoch),
         sequence: u64::from_be_bytes(*sequence),
     };
@@ -148,11 +148,16 @@ fn unsealed<'a>(header: &'a [u8], value: &'a [u8]) -> Option<UnsealedRecord<'a>>
 fn check_round_trip(row: RowChange<'_>) -> Result<()> {
     let columns = Arc::new(ItemColumns(convert::item));
     let table = columns.describe(row.table)?;
-    let encoder =
-        TableRecordEncoder::new(RecordFormat::Json, columns, &table, true, ("etcd", "fuzz"));
+    let encoder = TableRecordEncoder::new(
+        KafkaRecordFormat::Json,
+        columns,
+        &table,
+        true,
+        ("etcd", "fuzz"),
+    );
 
     let mut value = Vec::new();
-    let header = RecordHeader {
+    let header = KafkaRecordHeader {
         digest: 0,
         table: 0,
         at: row.at,
@@ -163,7 +168,7 @@ fn check_round_trip(row: RowChange<'_>) -> Result<()> {
     let mut bytes = Vec::new();
     header.encode(&mut bytes)?;
 
-    assert_eq!(RecordHeader::decode(&bytes).ok(), Some(header));
+    assert_eq!(KafkaRecordHeader::decode(&bytes).ok(), Some(header));
     assert_eq!(
         header.body(&value, &mut Vec::new()).ok(),
         Some(Some(row.body))

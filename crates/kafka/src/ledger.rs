@@ -12,12 +12,12 @@ use base64::engine::general_purpose::STANDARD;
 use driftless_core::endpoint::CAPTURE_SILENCE;
 use driftless_core::error::{Error, ErrorKind, Result};
 use driftless_core::model::{
-    Checkpoint, CheckpointEntry, LaneRecord, PartitionId, PipelineId, PipelineRecord, Position,
-    SourceTable, UnixMicros, WalkId, versioned_document,
+    Checkpoint, CheckpointMarker, FullScanId, LaneRecord, PartitionId, PipelineId, PipelineRecord,
+    Position, SourceTable, UnixMicros, versioned_document,
 };
 use serde::{Deserialize, Serialize};
 
-/// The key of the record that holds the [`CaptureState`].
+/// The key of the record that holds the [`TopicCaptureState`].
 pub(crate) const STATE: &str = "state";
 /// The key prefix of a record that describes a table. The table's id follows the prefix.
 pub(crate) const TABLE: &str = "table/";
@@ -28,14 +28,14 @@ pub(crate) type TableId = u64;
 /// Orders the records of a partition. No two have the same serial, not even those of aborted transactions. So a record
 /// is a replay unless its serial is above that of the record before it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(crate) struct RecordSerial {
+pub(crate) struct RecordSequenceNumber {
     /// Rises with each producer that takes the topic.
     pub(crate) epoch: u64,
     /// Number of the record in its partition.
     pub(crate) sequence: u64,
 }
 
-impl RecordSerial {
+impl RecordSequenceNumber {
     /// Whether it fits into the digits of a position. Otherwise positions would not sort like their records.
     pub(crate) fn is_in_range(self) -> bool {
         self.epoch < 10_u64.pow(17) && self.sequence < 10_u64.pow(15)
@@ -50,7 +50,7 @@ impl RecordSerial {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct PartitionPosition {
     /// The serial of the last record before this point.
-    pub(crate) serial: RecordSerial,
+    pub(crate) serial: RecordSequenceNumber,
     /// The offset that follows the last record before this point.
     pub(crate) offset: i64,
 }
@@ -70,7 +70,7 @@ impl PartitionPosition {
             .ok()?
             .split_once('/')?;
         let (sequence, offset) = rest.split_once('/')?;
-        let serial = RecordSerial {
+        let serial = RecordSequenceNumber {
             epoch: epoch.parse().ok()?,
             sequence: sequence.parse().ok()?,
         };
@@ -85,7 +85,7 @@ impl PartitionPosition {
 /// The capture's state: what it has written, and which process owns the topic.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct CaptureState {
+pub(crate) struct TopicCaptureState {
     /// The identity of the topic, which the first claim chooses.
     pub(crate) identity: String,
     /// Where the offsets below are valid, see [`crate::topic::KafkaTopic::home`].
@@ -112,18 +112,18 @@ pub(crate) struct CaptureState {
     /// The newest heartbeat of each Teleport auth server: maps the row's key to the row's body, in base64.
     pub(crate) heartbeats: BTreeMap<String, String>,
     /// The pipeline that writes the topic; `None` after `forget`.
-    pub(crate) pipeline: Option<TopicOwner>,
+    pub(crate) pipeline: Option<TopicOwnerRecord>,
 }
 
 /// The record of the pipeline that writes a topic. Such a pipeline has exactly one lane.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct TopicOwner {
+pub(crate) struct TopicOwnerRecord {
     pub(crate) name: String,
     pub(crate) manifest: PipelineRecord,
     pub(crate) lane: LaneRecord,
 }
 
-impl CaptureState {
+impl TopicCaptureState {
     /// Decodes the value of the record [`STATE`].
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self> {
         let state: Self = versioned_document::decode(bytes).map_err(|error| {
@@ -155,11 +155,11 @@ impl CaptureState {
 
     /// Records the pipeline's last commit.
     pub(crate) fn advance(&mut self, number: u64, checkpoint: &Checkpoint) {
-        if let Some(TopicOwner { lane, .. }) = &mut self.pipeline {
+        if let Some(TopicOwnerRecord { lane, .. }) = &mut self.pipeline {
             lane.number = number;
             lane.checkpoint = checkpoint.clone();
         }
-        let has = |is_match: fn(CheckpointEntry<'_>) -> bool| {
+        let has = |is_match: fn(CheckpointMarker<'_>) -> bool| {
             checkpoint
                 .entries()
                 .any(|(entry, at)| is_match(entry) && *at == Position::End)
@@ -167,9 +167,9 @@ impl CaptureState {
         self.is_whole = has(|entry| {
             matches!(
                 entry,
-                CheckpointEntry::Settled(_) | CheckpointEntry::Walk(WalkId::Clone(_))
+                CheckpointMarker::Settled(_) | CheckpointMarker::Walk(FullScanId::Clone(_))
             )
-        }) && !has(|entry| entry == CheckpointEntry::Replaced)
+        }) && !has(|entry| entry == CheckpointMarker::Replaced)
             && !checkpoint
                 .stale_tables()
                 .any(|name| self.tables.contains_key(name));
@@ -245,7 +245,7 @@ mod tests {
             (10, 10_000_000_000, 30_000_000_000),
         ];
         let places = places.map(|(epoch, sequence, offset)| PartitionPosition {
-            serial: RecordSerial { epoch, sequence },
+            serial: RecordSequenceNumber { epoch, sequence },
             offset,
         });
         assert!(places.map(PartitionPosition::position).is_sorted());
@@ -258,10 +258,10 @@ mod tests {
 
     #[test]
     fn a_topic_is_whole_only_while_the_capture_is_consistent() {
-        let is_whole = |entries: &[CheckpointEntry<'_>]| {
-            let mut state = CaptureState {
+        let is_whole = |entries: &[CheckpointMarker<'_>]| {
+            let mut state = TopicCaptureState {
                 is_whole: true,
-                ..CaptureState::default()
+                ..TopicCaptureState::default()
             };
             state.advance(
                 1,
@@ -273,21 +273,21 @@ mod tests {
             state.is_whole
         };
         assert!(
-            is_whole(&[CheckpointEntry::Settled(2)])
-                && is_whole(&[CheckpointEntry::Walk(WalkId::Clone(1))])
+            is_whole(&[CheckpointMarker::Settled(2)])
+                && is_whole(&[CheckpointMarker::Walk(FullScanId::Clone(1))])
         );
         assert!(
-            !is_whole(&[CheckpointEntry::Loaded])
-                && !is_whole(&[CheckpointEntry::Settled(2), CheckpointEntry::Replaced])
+            !is_whole(&[CheckpointMarker::Loaded])
+                && !is_whole(&[CheckpointMarker::Settled(2), CheckpointMarker::Replaced])
         );
     }
 
     #[test]
     fn a_silent_capture_adds_its_silence_to_the_lag() {
-        let state = CaptureState {
+        let state = TopicCaptureState {
             complete: Some(1_000_000),
             lag_ms: 700,
-            ..CaptureState::default()
+            ..TopicCaptureState::default()
         };
         assert_eq!(state.delay(4_000_000), Duration::from_millis(700));
         assert_eq!(state.delay(61_000_000), Duration::from_secs(60));

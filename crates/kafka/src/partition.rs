@@ -5,7 +5,7 @@ use std::sync::Arc;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::Checkpoint;
 
-use crate::ledger::CaptureState;
+use crate::ledger::TopicCaptureState;
 use crate::topic::KafkaTopic;
 use crate::topic_admin;
 
@@ -13,7 +13,7 @@ use crate::topic_admin;
 pub(crate) struct PartitionHandle {
     pub(crate) topic: Arc<KafkaTopic>,
     pub(crate) index: u16,
-    /// What the topic must hold for this destination, such as `cluster`; see [`CaptureState::contents`].
+    /// What the topic must hold for this destination, such as `cluster`; see [`TopicCaptureState::contents`].
     pub(crate) contents: String,
 }
 
@@ -22,7 +22,7 @@ impl PartitionHandle {
     ///
     /// # Errors
     /// Transient, if no capture has begun. Config, if the topic does not match the configuration.
-    pub(crate) fn state(&self) -> Result<Arc<CaptureState>> {
+    pub(crate) fn state(&self) -> Result<Arc<TopicCaptureState>> {
         let Some(state) = self.topic.read()?.state else {
             let what = "no capture has written it yet; run a pipeline that has this topic as `dst`";
             return Err(Error::transient(what).during(self.topic.attempt("apply")));
@@ -53,13 +53,13 @@ impl PartitionHandle {
 
     /// Reads the capture's state, and fails unless the partition has every row. A copy of an incomplete partition would
     /// remove the missing rows from the destination.
-    pub(crate) fn complete_state(&self) -> Result<Arc<CaptureState>> {
+    pub(crate) fn complete_state(&self) -> Result<Arc<TopicCaptureState>> {
         let state = self.state()?;
         self.refuse_incomplete(&state).map(|()| state)
     }
 
     /// Fails if the capture is still copying, or if the partition has lost records.
-    pub(crate) fn refuse_incomplete(&self, state: &CaptureState) -> Result<()> {
+    pub(crate) fn refuse_incomplete(&self, state: &TopicCaptureState) -> Result<()> {
         let topic = &self.topic;
         let (first, _) = topic
             .cluster
@@ -74,7 +74,7 @@ impl PartitionHandle {
         Err(Error::transient(why).during(topic.attempt("apply")))
     }
 
-    pub(crate) fn end(&self, state: &CaptureState) -> Checkpoint {
+    pub(crate) fn end(&self, state: &TopicCaptureState) -> Checkpoint {
         [(
             state.partition(self.index),
             state.ends[usize::from(self.index)].position(),

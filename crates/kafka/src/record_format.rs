@@ -13,7 +13,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bincode::{BorrowDecode, Encode};
 use driftless_core::convert::columns::{ColumnReader, ColumnType, TableColumns};
-use driftless_core::convert::envelope::{EnvelopeWriter, OutputSpan};
+use driftless_core::convert::envelope::{DebeziumEnvelopeWriter, OutputSpan};
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{ChangeOp, RowChange, UnixMicros, shown};
 use memchr::memmem;
@@ -38,7 +38,7 @@ const LARGE: usize = 16 << 10;
 
 /// How keys and values are written.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum RecordFormat {
+pub(crate) enum KafkaRecordFormat {
     /// JSON in the layout of Debezium's change events, the *envelope*.
     #[default]
     Json,
@@ -48,7 +48,7 @@ pub(crate) enum RecordFormat {
     Binary,
 }
 
-impl RecordFormat {
+impl KafkaRecordFormat {
     /// The values of `format` in the configuration.
     pub(crate) const NAMES: [(&str, Self); 3] = [
         ("json", Self::Json),
@@ -63,7 +63,7 @@ impl RecordFormat {
 
 /// What a record does to its key, and where its body is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, BorrowDecode)]
-pub(crate) enum RecordEffect<'a> {
+pub(crate) enum KafkaRecordOperation<'a> {
     /// A put. The row's body is the record's value.
     Value,
     /// A put. The row's body is here, in the header.
@@ -78,7 +78,7 @@ pub(crate) enum RecordEffect<'a> {
     /// Removes the key.
     Delete,
     /// A record without a value, so that compaction removes the key. In the JSON formats, a tombstone follows each
-    /// [`RecordEffect::Delete`].
+    /// [`KafkaRecordOperation::Delete`].
     Tombstone,
     /// A put of a large row. Its body is `before`, one column's value, and `after`. The bytes `start..end` of the
     /// record's value hold that column as a JSON string.
@@ -93,7 +93,7 @@ pub(crate) enum RecordEffect<'a> {
 
 /// The header [`HEADER`] inside its seal: these fields in bincode's standard encoding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, BorrowDecode)]
-pub(crate) struct RecordHeader<'a> {
+pub(crate) struct KafkaRecordHeader<'a> {
     /// The digest of the partition after this record, see [`crate::row_stamps`]; 0 without a key.
     pub(crate) digest: u64,
     pub(crate) table: TableId,
@@ -103,10 +103,10 @@ pub(crate) struct RecordHeader<'a> {
     pub(crate) fresh: bool,
     /// See [`RowChange::key`].
     pub(crate) key: &'a [u8],
-    pub(crate) effect: RecordEffect<'a>,
+    pub(crate) effect: KafkaRecordOperation<'a>,
 }
 
-impl<'a> RecordHeader<'a> {
+impl<'a> KafkaRecordHeader<'a> {
     /// Replaces the contents of `out` by the header's value.
     pub(crate) fn encode(&self, out: &mut Vec<u8>) -> Result<()> {
         out.clear();
@@ -135,9 +135,9 @@ impl<'a> RecordHeader<'a> {
         'a: 'b,
     {
         Ok(match self.effect {
-            RecordEffect::Value => Some(value),
-            RecordEffect::Body(body) => Some(body),
-            RecordEffect::Item { prefix, start, end } => {
+            KafkaRecordOperation::Value => Some(value),
+            KafkaRecordOperation::Body(body) => Some(body),
+            KafkaRecordOperation::Item { prefix, start, end } => {
                 scratch.clear();
                 scratch.extend_from_slice(prefix);
                 STANDARD
@@ -145,7 +145,7 @@ impl<'a> RecordHeader<'a> {
                     .map_err(|_| damaged())?;
                 Some(scratch)
             }
-            RecordEffect::Split {
+            KafkaRecordOperation::Split {
                 before,
                 after,
                 start,
@@ -162,7 +162,7 @@ impl<'a> RecordHeader<'a> {
                 *scratch = [before, &middle, after].concat();
                 Some(scratch)
             }
-            RecordEffect::Delete | RecordEffect::Tombstone => None,
+            KafkaRecordOperation::Delete | KafkaRecordOperation::Tombstone => None,
         })
     }
 }
@@ -190,10 +190,10 @@ pub(crate) fn damaged() -> Error {
 
 /// Writes the keys and values of one table.
 pub(crate) struct TableRecordEncoder {
-    format: RecordFormat,
+    format: KafkaRecordFormat,
     columns: Arc<dyn ColumnReader>,
     is_item: bool,
-    envelope: EnvelopeWriter,
+    envelope: DebeziumEnvelopeWriter,
     /// The text before the key's first column, and the text after its last.
     around_key: [String; 2],
     /// The text before the envelope, and the text after it.
@@ -204,7 +204,7 @@ impl TableRecordEncoder {
     /// Creates the encoder of a table. Set `is_item` if its bodies are Teleport's items. `connector` is the backend
     /// of the source, and `topic` the name of the topic.
     pub(crate) fn new(
-        format: RecordFormat,
+        format: KafkaRecordFormat,
         columns: Arc<dyn ColumnReader>,
         table: &TableColumns,
         is_item: bool,
@@ -223,18 +223,18 @@ impl TableRecordEncoder {
             .unwrap_or_default();
         let (key_schema, value_schema) = schemas(table, identifier.as_deref(), topic);
         let around = |schema: Value| match format {
-            RecordFormat::JsonWithSchema => [
+            KafkaRecordFormat::JsonWithSchema => [
                 format!("{{\"schema\":{schema},\"payload\":"),
                 "}".to_owned(),
             ],
-            RecordFormat::Json | RecordFormat::Binary => [String::new(), String::new()],
+            KafkaRecordFormat::Json | KafkaRecordFormat::Binary => [String::new(), String::new()],
         };
         let [before_key, end_key] = around(key_schema);
         Self {
             format,
             columns,
             is_item,
-            envelope: EnvelopeWriter::new(table, connector, topic),
+            envelope: DebeziumEnvelopeWriter::new(table, connector, topic),
             around_key: [before_key + "{", after_key + "}" + &end_key],
             around_value: around(value_schema),
         }
@@ -248,18 +248,18 @@ impl TableRecordEncoder {
         now: UnixMicros,
         key: &mut Vec<u8>,
         value: &mut Vec<u8>,
-    ) -> Result<RecordEffect<'r>> {
+    ) -> Result<KafkaRecordOperation<'r>> {
         key.clear();
         value.clear();
-        if self.format == RecordFormat::Binary {
+        if self.format == KafkaRecordFormat::Binary {
             [row.table.name.as_bytes(), &[0], row.key]
                 .iter()
                 .for_each(|part| key.extend_from_slice(part));
             value.extend_from_slice(row.body);
             return Ok(if row.op == ChangeOp::Put {
-                RecordEffect::Value
+                KafkaRecordOperation::Value
             } else {
-                RecordEffect::Delete
+                KafkaRecordOperation::Delete
             });
         }
         let keys = self.columns.key(row.table, row.key)?;
@@ -277,25 +277,25 @@ impl TableRecordEncoder {
             .write_value(row, &values, now, value)
             .map_err(|_| Error::bug("cannot write the value of a record"))?;
         Ok(match row.op {
-            ChangeOp::Put if self.is_item => RecordEffect::Item {
+            ChangeOp::Put if self.is_item => KafkaRecordOperation::Item {
                 prefix: &row.body[..convert::prefix(row.body)?.1],
                 start,
                 end,
             },
             ChangeOp::Put => self
                 .split(row.body, &values, value)
-                .unwrap_or(RecordEffect::Body(row.body)),
-            _ => RecordEffect::Delete,
+                .unwrap_or(KafkaRecordOperation::Body(row.body)),
+            _ => KafkaRecordOperation::Delete,
         })
     }
 
-    /// Returns [`RecordEffect::Split`] if `body` is large, and has the very bytes of the longest string in `envelope`.
+    /// Returns [`KafkaRecordOperation::Split`] if `body` is large, and has the very bytes of the longest string in `envelope`.
     fn split<'r>(
         &self,
         body: &'r [u8],
         values: &[Value],
         envelope: &[u8],
-    ) -> Option<RecordEffect<'r>> {
+    ) -> Option<KafkaRecordOperation<'r>> {
         let (column, text) = (body.len() >= LARGE).then(|| longest(values))??;
         let is_base64 = self.envelope.fields()[column].1 == ColumnType::Bytes;
         let middle = bytes(text, is_base64)?;
@@ -304,7 +304,7 @@ impl TableRecordEncoder {
         let start = memmem::find(envelope, &json)?;
         let before = &body[..at];
         let after = &body[at + middle.len()..];
-        Some(RecordEffect::Split {
+        Some(KafkaRecordOperation::Split {
             before,
             after,
             start,
@@ -341,7 +341,7 @@ impl TableRecordEncoder {
         out.write_all(self.around_key[1].as_bytes())
     }
 
-    /// See [`EnvelopeWriter::write`].
+    /// See [`DebeziumEnvelopeWriter::write`].
     fn write_value(
         &self,
         row: RowChange<'_>,
@@ -449,7 +449,7 @@ mod tests {
     use super::*;
 
     /// Returns the key, the value and the header of the record for an item without expiry and revision.
-    fn record(format: RecordFormat, op: ChangeOp, key: &[u8], value: &[u8]) -> [Vec<u8>; 3] {
+    fn record(format: KafkaRecordFormat, op: ChangeOp, key: &[u8], value: &[u8]) -> [Vec<u8>; 3] {
         let table = Arc::default();
         let columns = Arc::new(ItemColumns(convert::item));
         let described = columns.describe(&table).unwrap();
@@ -472,7 +472,7 @@ mod tests {
         };
         let [mut keys, mut values, mut header] = [const { Vec::new() }; 3];
         let effect = encoder.encode(row, 7_000, &mut keys, &mut values).unwrap();
-        RecordHeader {
+        KafkaRecordHeader {
             digest: 300,
             table: 0,
             at: row.at,
@@ -487,7 +487,7 @@ mod tests {
 
     #[test]
     fn a_record_has_the_bytes_of_the_first_release() {
-        let [key, value, header] = record(RecordFormat::Json, ChangeOp::Put, b"/a", b"hi");
+        let [key, value, header] = record(KafkaRecordFormat::Json, ChangeOp::Put, b"/a", b"hi");
         assert_eq!(key, br#"{"key":"/a"}"#);
         assert_eq!(
             header,
@@ -504,9 +504,9 @@ mod tests {
     proptest! {
             #[test]
             fn every_format_restores_the_row(key: Vec<u8>, value: Vec<u8>) {
-                for ((_, format), op) in RecordFormat::NAMES.into_iter().flat_map(|format| [(format, ChangeOp::Put), (format, ChangeOp::Delete)]) {
+                for ((_, format), op) in KafkaRecordFormat::NAMES.into_iter().flat_map(|format| [(format, ChangeOp::Put), (format, ChangeOp::Delete)]) {
                     let [_, written, header] = record(format, op, &key, &value);
-                    let header = RecordHeader::decode(&header).unwrap();
+                    let header = KafkaRecordHeader::decode(&header).unwrap();
     let mut scratch = Vec::new();
                     let read = header.body(&written, &mut scratch).unwrap().map(|body| convert::item(body).unwrap().value);
                     prop_assert_eq!((header.key, read), (&key[..], (op == ChangeOp::Put).then(|| value.clone())));
@@ -515,7 +515,7 @@ mod tests {
 
             #[test]
             fn no_bytes_cause_a_panic(header: Vec<u8>, value: Vec<u8>) {
-                if let Ok(header) = RecordHeader::decode(&header) {
+                if let Ok(header) = KafkaRecordHeader::decode(&header) {
                     drop(header.body(&value, &mut Vec::new()).map(|body| body.map(convert::item)));
                 }
             }

@@ -1,7 +1,7 @@
 //! Seals a record, so that a reader notices if it was forged, changed, or moved to another key, partition or topic.
 //! Pure. docs/reference/encodings.md has the bytes.
 //!
-//! With a [`TopicKeys`], the seal is AES-256-GCM-SIV. Its nonce comes from the record's [`RecordSerial`], which other partitions
+//! With a [`TopicEncryptionKeys`], the seal is AES-256-GCM-SIV. Its nonce comes from the record's [`RecordSequenceNumber`], which other partitions
 //! use too; unlike plain GCM, this mode is made for nonces that repeat. Without a key, the seal is a checksum, which
 //! stops accidents but no attacker.
 //!
@@ -14,18 +14,18 @@ use aws_lc_rs::hkdf::{HKDF_SHA256, Salt};
 use aws_lc_rs::hmac::{self, HMAC_SHA256};
 use driftless_core::error::{Error, Result};
 
-use crate::ledger::RecordSerial;
+use crate::ledger::RecordSequenceNumber;
 
 const VERSION: u8 = 2;
 
 /// The keys that are derived from the setting `key`. `Debug` shows only their algorithms.
 #[derive(Debug)]
-pub(crate) struct TopicKeys {
+pub(crate) struct TopicEncryptionKeys {
     cipher: LessSafeKey,
     hash: hmac::Key,
 }
 
-impl TopicKeys {
+impl TopicEncryptionKeys {
     pub(crate) fn new(bytes: &[u8; 32]) -> Self {
         let extracted = Salt::new(HKDF_SHA256, b"driftless kafka 2").extract(bytes);
         let cipher = extracted
@@ -58,14 +58,14 @@ pub(crate) type RecordAddress<'a> = (i32, &'a [u8]);
 /// The contents of a record whose seal is valid.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct UnsealedRecord<'a> {
-    pub(crate) serial: RecordSerial,
+    pub(crate) serial: RecordSequenceNumber,
     pub(crate) header: &'a [u8],
     pub(crate) value: &'a [u8],
 }
 
 /// Seals and opens the records of one topic.
 pub(crate) struct RecordSealer {
-    key: Option<Arc<TopicKeys>>,
+    key: Option<Arc<TopicEncryptionKeys>>,
     /// Whether a key also encrypts the values. It always encrypts the header.
     is_secret: bool,
     /// What binds a record to its topic.
@@ -75,7 +75,7 @@ pub(crate) struct RecordSealer {
 
 impl RecordSealer {
     pub(crate) fn new(
-        key: Option<Arc<TopicKeys>>,
+        key: Option<Arc<TopicEncryptionKeys>>,
         is_secret: bool,
         topic: &str,
         identity: &str,
@@ -99,7 +99,7 @@ impl RecordSealer {
     /// Collects what the seal covers but does not encrypt.
     fn associate(
         &mut self,
-        serial: RecordSerial,
+        serial: RecordSequenceNumber,
         (partition, key): RecordAddress<'_>,
         value: &[u8],
     ) {
@@ -127,7 +127,7 @@ impl RecordSealer {
     /// Seals `header` and `value` in place.
     pub(crate) fn close(
         &mut self,
-        serial: RecordSerial,
+        serial: RecordSequenceNumber,
         at: RecordAddress<'_>,
         header: &mut Vec<u8>,
         value: &mut [u8],
@@ -160,7 +160,7 @@ impl RecordSealer {
     ) -> Option<UnsealedRecord<'a>> {
         let (epoch, rest) = header.strip_prefix(&[VERSION])?.split_first_chunk()?;
         let (sequence, sealed) = rest.split_first_chunk()?;
-        let serial = RecordSerial {
+        let serial = RecordSequenceNumber {
             epoch: u64::from_be_bytes(*epoch),
             sequence: u64::from_be_bytes(*sequence),
         };
@@ -189,7 +189,7 @@ impl RecordSealer {
     }
 }
 
-fn nonce(serial: RecordSerial) -> Nonce {
+fn nonce(serial: RecordSequenceNumber) -> Nonce {
     let [_, _, _, _, nonce @ ..] = serial.bytes();
     Nonce::assume_unique_for_key(nonce)
 }
@@ -200,7 +200,7 @@ mod tests {
 
     #[test]
     fn a_record_opens_only_unchanged_at_its_address_and_with_its_key() {
-        let serial = RecordSerial {
+        let serial = RecordSequenceNumber {
             epoch: 7,
             sequence: 9,
         };
@@ -208,7 +208,7 @@ mod tests {
         for (key, is_secret) in [(None, true), (Some(1), false), (Some(1), true)] {
             let seal = |key: Option<u8>, topic, identity| {
                 RecordSealer::new(
-                    key.map(|byte| Arc::new(TopicKeys::new(&[byte; 32]))),
+                    key.map(|byte| Arc::new(TopicEncryptionKeys::new(&[byte; 32]))),
                     is_secret,
                     topic,
                     identity,

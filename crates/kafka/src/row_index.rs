@@ -14,14 +14,14 @@ use parking_lot::Mutex;
 use rdkafka::Message as _;
 use rusqlite::{Connection, OptionalExtension as _, params};
 
-use crate::ledger::{CaptureState, PartitionPosition, RecordSerial, TableId};
-use crate::record_format::RecordHeader;
-use crate::row_stamps::RowStampIndex;
+use crate::ledger::{PartitionPosition, RecordSequenceNumber, TableId, TopicCaptureState};
+use crate::record_format::KafkaRecordHeader;
+use crate::row_stamps::RowIntegrityIndex;
 use crate::temporary_database::{self, translate_error};
 use crate::topic::reader::{
     PartitionOffset, PartitionReader, {self},
 };
-use crate::topic::{CaptureMetadata, KafkaTopic};
+use crate::topic::{KafkaTopic, TopicCaptureMetadata};
 
 /// LIMIT: how long an unused file is kept.
 const MAX_IDLE: Duration = Duration::from_secs(60);
@@ -50,16 +50,16 @@ pub(crate) struct IndexedRowFile {
     file: Connection,
     /// The reader that fills the file; `None` while the topic does not exist.
     reader: Option<PartitionReader>,
-    metadata: CaptureMetadata,
+    metadata: TopicCaptureMetadata,
     /// For each partition: the serial and the digest in the last record that was accepted.
-    pub(crate) last: Vec<(RecordSerial, u64)>,
-    pub(crate) census: Option<RowStampIndex>,
+    pub(crate) last: Vec<(RecordSequenceNumber, u64)>,
+    pub(crate) census: Option<RowIntegrityIndex>,
     /// When the file was last used; `None` if it is kept for as long as the index lives.
     used: Option<Instant>,
 }
 
 /// The whole topic, as the capture finds it when it claims it.
-pub(crate) struct TopicSurvey {
+pub(crate) struct ExistingTopicContents {
     pub(crate) rows: IndexedRowFile,
     /// How far each partition was read.
     pub(crate) ends: Vec<PartitionOffset>,
@@ -93,8 +93,9 @@ impl TopicRowIndex {
     pub(crate) fn with<T>(&self, read: impl FnOnce(&mut IndexedRowFile) -> Result<T>) -> Result<T> {
         let mut slot = self.rows.lock();
         let metadata = self.topic.read()?;
-        let lineage =
-            |metadata: &CaptureMetadata| metadata.state.as_ref().map(|state| state.lineage.clone());
+        let lineage = |metadata: &TopicCaptureMetadata| {
+            metadata.state.as_ref().map(|state| state.lineage.clone())
+        };
         // After an error the file is dropped, because it may lack records that the reader has already consumed.
         let mut rows = match slot
             .take()
@@ -127,14 +128,14 @@ impl TopicRowIndex {
         read(slot.insert(rows))
     }
 
-    fn empty(&self, metadata: CaptureMetadata, has_census: bool) -> Result<IndexedRowFile> {
+    fn empty(&self, metadata: TopicCaptureMetadata, has_census: bool) -> Result<IndexedRowFile> {
         failpoint::reach("kafka-index-begun");
         let topic = Arc::clone(&self.topic);
         let file = temporary_database::create(&self.folder, SCHEMA)?;
         let key = topic.options.key.clone().filter(|_| has_census);
         let count = topic.options.partitions;
         let census = key
-            .map(|key| RowStampIndex::new(key, count, &self.folder))
+            .map(|key| RowIntegrityIndex::new(key, count, &self.folder))
             .transpose()?;
         let last = vec![Default::default(); count.into()];
         Ok(IndexedRowFile {
@@ -149,16 +150,19 @@ impl TopicRowIndex {
     }
 
     /// If the topic has a key, reads it as a new applier would find it, with a census. Continues an `earlier` survey.
-    pub(crate) fn survey(&self, earlier: Option<TopicSurvey>) -> Result<Option<TopicSurvey>> {
+    pub(crate) fn survey(
+        &self,
+        earlier: Option<ExistingTopicContents>,
+    ) -> Result<Option<ExistingTopicContents>> {
         if self.topic.options.key.is_none() {
             return Ok(None);
         }
         let mut rows = earlier.map_or_else(
-            || self.empty(CaptureMetadata::default(), true),
+            || self.empty(TopicCaptureMetadata::default(), true),
             |earlier| Ok(earlier.rows),
         )?;
         rows.metadata = self.topic.read()?;
-        Ok(Some(TopicSurvey {
+        Ok(Some(ExistingTopicContents {
             ends: rows.catch_up(&self.partitions, &[])?,
             rows,
         }))
@@ -232,7 +236,7 @@ impl IndexedRowFile {
             let opened = reader::open(seal, record, &mut plain);
             let header = opened
                 .as_ref()
-                .map(|opened| RecordHeader::decode(opened.header))
+                .map(|opened| KafkaRecordHeader::decode(opened.header))
                 .transpose()?;
             let Some((opened, header)) = opened.filter(|opened| opened.serial > last.0).zip(header)
             else {
@@ -266,7 +270,7 @@ impl IndexedRowFile {
 
     /// Returns false if the census shows that `partition` has other rows than the capture wrote. The rows may be newer
     /// than `state`.
-    pub(crate) fn is_whole(&self, state: &CaptureState, partition: usize) -> bool {
+    pub(crate) fn is_whole(&self, state: &TopicCaptureState, partition: usize) -> bool {
         let (serial, digest) = self.last[partition];
         let is_newer = state
             .ends

@@ -11,9 +11,9 @@ use std::sync::Arc;
 use driftless_core::error::Result;
 use rusqlite::{Connection, OptionalExtension as _, Params, params};
 
-use crate::ledger::{RecordSerial, TableId};
-use crate::record_format::{RecordEffect, RecordHeader};
-use crate::record_seal::{RecordAddress, TopicKeys};
+use crate::ledger::{RecordSequenceNumber, TableId};
+use crate::record_format::{KafkaRecordHeader, KafkaRecordOperation};
+use crate::record_seal::{RecordAddress, TopicEncryptionKeys};
 use crate::temporary_database::{self, translate_error};
 
 /// The transaction stays open, because only this connection reads the file.
@@ -22,15 +22,19 @@ const SCHEMA: &str =
     without rowid; create index is_covered on census (covered) where covered; begin";
 
 /// The stamp of each row, by the hash of its address.
-pub(crate) struct RowStampIndex {
-    key: Arc<TopicKeys>,
+pub(crate) struct RowIntegrityIndex {
+    key: Arc<TopicEncryptionKeys>,
     file: Connection,
     /// The digest of each partition.
     pub(crate) digests: Vec<u64>,
 }
 
-impl RowStampIndex {
-    pub(crate) fn new(key: Arc<TopicKeys>, partitions: u16, folder: &Path) -> Result<Self> {
+impl RowIntegrityIndex {
+    pub(crate) fn new(
+        key: Arc<TopicEncryptionKeys>,
+        partitions: u16,
+        folder: &Path,
+    ) -> Result<Self> {
         Ok(Self {
             key,
             file: temporary_database::create(folder, SCHEMA)?,
@@ -54,8 +58,8 @@ impl RowStampIndex {
     pub(crate) fn accept(
         &mut self,
         at: RecordAddress<'_>,
-        serial: RecordSerial,
-        header: &RecordHeader<'_>,
+        serial: RecordSequenceNumber,
+        header: &KafkaRecordHeader<'_>,
     ) -> Result<u64> {
         let address = self.hash(at);
         let mut query = self
@@ -69,7 +73,7 @@ impl RowStampIndex {
             .unwrap_or(0);
         if matches!(
             header.effect,
-            RecordEffect::Delete | RecordEffect::Tombstone
+            KafkaRecordOperation::Delete | KafkaRecordOperation::Tombstone
         ) {
             self.execute("delete from census where address = ?1", [address])?;
         } else {
@@ -91,7 +95,7 @@ impl RowStampIndex {
     pub(crate) fn reject(
         &self,
         at: RecordAddress<'_>,
-        replayed: Option<RecordHeader<'_>>,
+        replayed: Option<KafkaRecordHeader<'_>>,
     ) -> Result<()> {
         let address = self.hash(at);
         if let Some(header) = replayed {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use driftless_core::encryption_key;
 use driftless_core::endpoint::{
     BackendRegistration, EndpointSettings, PipelineOptions, PipelineSide, SinkEndpoint,
-    SourceEndpoint, SourceTraits, settings_of,
+    SourceCharacteristics, SourceEndpoint, settings_of,
 };
 use driftless_core::error::Result;
 use driftless_core::model::{DataLayout, DatasetKind, TopicPartition, is_loopback};
@@ -16,8 +16,8 @@ use serde_json::Value;
 
 use crate::connect::KafkaConnectionSettings;
 use crate::endpoint;
-use crate::record_format::RecordFormat;
-use crate::record_seal::TopicKeys;
+use crate::record_format::KafkaRecordFormat;
+use crate::record_seal::TopicEncryptionKeys;
 use crate::topic::{KafkaTopic, TopicOptions};
 
 /// LIMIT: partitions of a topic. In an applier, each partition needs its own connections and a share of `memory`.
@@ -65,13 +65,13 @@ pub(crate) fn read(
         .text("key")?
         .map(decode)
         .transpose()?
-        .map(|bytes| Arc::new(TopicKeys::new(&bytes)));
+        .map(|bytes| Arc::new(TopicEncryptionKeys::new(&bytes)));
     let format = match (
-        keys.choice("format", &RecordFormat::NAMES)?,
+        keys.choice("format", &KafkaRecordFormat::NAMES)?,
         key.is_some() && dataset.layout() == DataLayout::Cluster,
     ) {
         (format, false) => format.unwrap_or_default(),
-        (None | Some(RecordFormat::Binary), true) => RecordFormat::Binary,
+        (None | Some(KafkaRecordFormat::Binary), true) => KafkaRecordFormat::Binary,
         (Some(_), true) => {
             return Err(keys.wrong(
                 "format",
@@ -270,12 +270,12 @@ impl EndpointSettings for KafkaSettings {
             .then_some("topic")
     }
 
-    fn traits(&self) -> SourceTraits {
+    fn traits(&self) -> SourceCharacteristics {
         let one_lane =
             Some("must be 1 for a topic, because each partition is a lane; use more `partitions`");
-        SourceTraits {
+        SourceCharacteristics {
             one_lane,
-            ..SourceTraits::default()
+            ..SourceCharacteristics::default()
         }
     }
 

@@ -13,7 +13,7 @@ use driftless_core::ledger::{
     LaneTakeover, {self},
 };
 use driftless_core::model::{
-    BackendName, CheckFinding, CheckpointEntry, DataLayout, LaneClaim, LaneRecord, PipelineId,
+    BackendName, CheckFinding, CheckpointMarker, DataLayout, LaneClaim, LaneRecord, PipelineId,
     PipelineRecord, Position, SourceTable, UnixMicros,
 };
 use driftless_core::sink::{CommitLimits, Sink, SinkWriter};
@@ -21,9 +21,11 @@ use driftless_core::source::BoxedFuture;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
-use crate::ledger::{CaptureState, PartitionPosition, RecordSerial, TableId, TopicOwner, table_id};
+use crate::ledger::{
+    PartitionPosition, RecordSequenceNumber, TableId, TopicCaptureState, TopicOwnerRecord, table_id,
+};
 use crate::row_index::{IndexedRowFile, TopicRowIndex};
-use crate::topic::{CaptureMetadata, KafkaTopic};
+use crate::topic::{KafkaTopic, TopicCaptureMetadata};
 use crate::topic_admin::{
     TopicAdmin, {self},
 };
@@ -65,7 +67,7 @@ impl CapturedSourceCatalog {
     }
 }
 
-/// Returns the value of [`CaptureState::contents`] for a topic in `layout`. `backend` is the pipeline's other side.
+/// Returns the value of [`TopicCaptureState::contents`] for a topic in `layout`. `backend` is the pipeline's other side.
 pub(crate) fn contents(layout: DataLayout, backend: BackendName) -> String {
     if layout == DataLayout::Raw {
         format!("{layout} {backend}")
@@ -96,7 +98,11 @@ impl KafkaSink {
     }
 
     /// Fails if the topic belongs to another pipeline than that of `claim`, or holds other contents.
-    fn refuse_other_pipeline(&self, claim: &LaneClaim, metadata: &CaptureMetadata) -> Result<()> {
+    fn refuse_other_pipeline(
+        &self,
+        claim: &LaneClaim,
+        metadata: &TopicCaptureMetadata,
+    ) -> Result<()> {
         let Some(state) = &metadata.state else {
             return Ok(());
         };
@@ -116,7 +122,7 @@ impl KafkaSink {
     }
 
     /// Checks that `claim` may take the topic, but fences no producer. Returns what it has checked.
-    fn admit(&self, claim: &LaneClaim) -> Result<CaptureMetadata> {
+    fn admit(&self, claim: &LaneClaim) -> Result<TopicCaptureMetadata> {
         let metadata = self.topic.read()?;
         self.refuse_other_pipeline(claim, &metadata)?;
         let record = metadata.record(&claim.pipeline);
@@ -184,9 +190,9 @@ impl KafkaSink {
             && !lane.checkpoint.is_empty()
         {
             lane.checkpoint
-                .advance(&CheckpointEntry::Replaced.id(), &Position::End);
+                .advance(&CheckpointMarker::Replaced.id(), &Position::End);
         }
-        state.pipeline = Some(TopicOwner {
+        state.pipeline = Some(TopicOwnerRecord {
             name: claim.pipeline.to_string(),
             manifest,
             lane: lane.clone(),
@@ -222,11 +228,11 @@ impl KafkaSink {
             .during(self.topic.attempt("claim")))
     }
 
-    /// Chooses a new [`CaptureState::lineage`] if `state` is new or the topic has lost records. A new lineage makes all
+    /// Chooses a new [`TopicCaptureState::lineage`] if `state` is new or the topic has lost records. A new lineage makes all
     /// appliers resync. Returns whether the lineage changed. `rows` are those of the survey, if any.
     fn renew_lineage(
         &self,
-        state: &mut CaptureState,
+        state: &mut TopicCaptureState,
         epoch: u64,
         rows: Option<&IndexedRowFile>,
     ) -> Result<bool> {
@@ -250,7 +256,7 @@ impl KafkaSink {
                 || rows.is_some_and(|rows| !rows.is_whole(state, index))
         });
         // Skip a number, so that no applier follows from the old lineage into the new one.
-        let serial = |index| RecordSerial {
+        let serial = |index| RecordSequenceNumber {
             epoch,
             sequence: end(index).sequence.max(last(index).sequence) + 1,
         };
@@ -302,7 +308,7 @@ impl KafkaSink {
         let Some(state) = unclaimed()? else {
             return Ok(());
         };
-        transactions.write_state(&CaptureState {
+        transactions.write_state(&TopicCaptureState {
             pipeline: None,
             ..Arc::unwrap_or_clone(state)
         })

@@ -10,7 +10,7 @@ use std::time::Duration;
 use driftless_core::batch_pool::BatchPool;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{
-    ChangeBatch, ChangeOp, Checkpoint, PartitionId, Position, PositionStepping,
+    ChangeBatch, ChangeOp, Checkpoint, PartitionId, Position, PositionDerivation,
 };
 use driftless_core::source::{BoxedFuture, ChangeStream, Source};
 use rdkafka::Message as _;
@@ -18,15 +18,15 @@ use rdkafka::message::BorrowedMessage;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 
-use crate::ledger::{CaptureState, PartitionPosition, TableId};
+use crate::ledger::{PartitionPosition, TableId, TopicCaptureState};
 use crate::partition::PartitionHandle;
-use crate::record_format::{RecordEffect, RecordHeader, damaged};
+use crate::record_format::{KafkaRecordHeader, KafkaRecordOperation, damaged};
 use crate::record_seal::{RecordSealer, UnsealedRecord};
 use crate::row_index::TopicRowIndex;
 use crate::topic::reader::{
-    PartitionReader, PollResult, {self},
+    PartitionPollResult, PartitionReader, {self},
 };
-use crate::topic::{CaptureMetadata, KafkaTopic};
+use crate::topic::{KafkaTopic, TopicCaptureMetadata};
 use crate::{connect, store};
 
 /// How long the tail's thread waits for a record before it checks whether the engine has dropped the tail.
@@ -74,7 +74,7 @@ impl Source for KafkaSource {
             let (out, batches) = mpsc::channel(1);
             let thread =
                 connect::blocking(move || follower.run(&mut reader, &pool, &runtime, &out));
-            Ok(Box::new(KafkaTail {
+            Ok(Box::new(KafkaChangeStream {
                 partition: Arc::clone(&self.partition),
                 batches,
                 thread,
@@ -102,7 +102,7 @@ impl Source for KafkaSource {
 pub(crate) struct PartitionFollower {
     partition: Arc<PartitionHandle>,
     id: PartitionId,
-    metadata: CaptureMetadata,
+    metadata: TopicCaptureMetadata,
     /// The names of the tables that the destination is prepared for, or leaves out.
     prepared: HashSet<String>,
     /// The point after the last record that was read.
@@ -138,8 +138,8 @@ impl PartitionFollower {
     /// Creates a follower that expects the first record after `from`.
     pub(crate) fn new(
         partition: Arc<PartitionHandle>,
-        state: &CaptureState,
-        mut metadata: CaptureMetadata,
+        state: &TopicCaptureState,
+        mut metadata: TopicCaptureMetadata,
         from: &Checkpoint,
     ) -> Result<Self> {
         let topic = &partition.topic;
@@ -187,13 +187,13 @@ impl PartitionFollower {
             let Some(mut batch) = runtime.block_on(take) else {
                 return Ok(());
             };
-            batch.begin(&self.id, self.sent.clone(), PositionStepping::Ordinal);
+            batch.begin(&self.id, self.sent.clone(), PositionDerivation::Ordinal);
             self.table = None;
             while batch.resume_points().is_empty() && !out.is_closed() {
                 self.wait(reader, &mut batch)?;
             }
-            let mut step = Ok(PollResult::Record);
-            while matches!(step, Ok(PollResult::Record))
+            let mut step = Ok(PartitionPollResult::Record);
+            while matches!(step, Ok(PartitionPollResult::Record))
                 && batch.bytes() < pool.batch_bytes()
                 && batch.len() < MAX_CHANGES
             {
@@ -226,7 +226,7 @@ impl PartitionFollower {
         match reader.step(POLL_TIMEOUT, target.as_slice(), |record| {
             self.add(record, batch)
         })? {
-            PollResult::Passed if target.is_some() => {
+            PartitionPollResult::Passed if target.is_some() => {
                 Err(self.removed().during(topic.attempt("apply")))
             }
             _ => Ok(()),
@@ -252,14 +252,14 @@ impl PartitionFollower {
         offset: i64,
         batch: &mut ChangeBatch,
     ) -> Result<()> {
-        let header = RecordHeader::decode(record.header)?;
+        let header = KafkaRecordHeader::decode(record.header)?;
         if !record.serial.is_in_range() {
             return Err(damaged());
         }
         if record.serial.sequence != self.log_position.serial.sequence + 1 {
             return Err(self.removed());
         }
-        if header.effect == RecordEffect::Tombstone {
+        if header.effect == KafkaRecordOperation::Tombstone {
             // Skip the tombstone: the previous record has already deleted the key.
         } else if self.skip > 0 {
             self.skip -= 1;
@@ -314,14 +314,14 @@ fn replaced(topic: &KafkaTopic) -> Error {
 }
 
 /// Receives the batches of a [`PartitionFollower`].
-struct KafkaTail {
+struct KafkaChangeStream {
     partition: Arc<PartitionHandle>,
     batches: mpsc::Receiver<ChangeBatch>,
     /// The result of the follower's thread.
     thread: BoxedFuture<'static, ()>,
 }
 
-impl ChangeStream for KafkaTail {
+impl ChangeStream for KafkaChangeStream {
     fn next(&mut self) -> BoxedFuture<'_, ChangeBatch> {
         Box::pin(async {
             if let Some(batch) = self.batches.recv().await {

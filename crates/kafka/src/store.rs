@@ -9,11 +9,11 @@ use driftless_core::model::{ChangeBatch, ChangeOp, DataLayout, Position, SourceT
 use driftless_core::source::BoxedFuture;
 use driftless_core::store::{RowStore, ScanRange, TableFingerprint};
 
-use crate::ledger::{CaptureState, TableId};
+use crate::ledger::{TableId, TopicCaptureState};
 use crate::partition::PartitionHandle;
 use crate::row_index::TopicRowIndex;
 use crate::sink::CapturedSourceCatalog;
-use crate::topic::{CaptureMetadata, KafkaTopic};
+use crate::topic::{KafkaTopic, TopicCaptureMetadata};
 
 /// A range's name is its table's name plus this suffix. Each table is a single range, because one index file holds all
 /// rows.
@@ -21,7 +21,7 @@ const RANGE_SUFFIX: &str = "..";
 
 /// Whether a pipeline reads the topic or writes it.
 #[derive(Clone)]
-pub(crate) enum TopicRole {
+pub(crate) enum TopicAccessRole {
     /// An applier, which reads one partition.
     Applier(Arc<PartitionHandle>),
     /// The capture, which compares the topic with its source.
@@ -32,13 +32,13 @@ pub(crate) enum TopicRole {
 pub(crate) struct KafkaStore {
     pub(crate) topic: Arc<KafkaTopic>,
     pub(crate) index: Arc<TopicRowIndex>,
-    pub(crate) role: TopicRole,
+    pub(crate) role: TopicAccessRole,
 }
 
 /// Returns the tables that the capture covers.
 pub(crate) fn tables(
     topic: &KafkaTopic,
-    metadata: &mut CaptureMetadata,
+    metadata: &mut TopicCaptureMetadata,
 ) -> Result<Vec<Arc<SourceTable>>> {
     let ids: Vec<TableId> = match (topic.options.layout, &metadata.state) {
         (DataLayout::Cluster, _) => vec![0],
@@ -52,9 +52,9 @@ pub(crate) fn tables(
         .collect()
 }
 
-impl TopicRole {
+impl TopicAccessRole {
     /// Reads the capture's state. For an applier, fails like [`PartitionHandle::state`].
-    pub(crate) fn state(&self, topic: &KafkaTopic) -> Result<Option<Arc<CaptureState>>> {
+    pub(crate) fn state(&self, topic: &KafkaTopic) -> Result<Option<Arc<TopicCaptureState>>> {
         if let Self::Applier(partition) = self {
             partition.state().map(Some)
         } else {
@@ -138,7 +138,7 @@ impl RowStore for KafkaStore {
             };
             let mut tables = self.tables().await?;
             // The topic may still have rows of an earlier table of the same name.
-            if let TopicRole::Capture(catalog) = &self.role {
+            if let TopicAccessRole::Capture(catalog) = &self.role {
                 let mut new = catalog.resynced.lock().clone();
                 new.retain(|new| tables.iter().all(|known| known.name != new.name));
                 tables.extend(new);

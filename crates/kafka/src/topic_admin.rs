@@ -9,9 +9,9 @@ use rdkafka::error::{KafkaError, RDKafkaErrorCode as Code};
 use tokio::runtime::Handle;
 
 use crate::connect::{
-    ClientCallbacks, {self},
+    KafkaClientCallbacks, {self},
 };
-use crate::ledger::CaptureState;
+use crate::ledger::TopicCaptureState;
 use crate::topic::KafkaTopic;
 
 /// LIMIT: bytes of the largest record in a topic that driftless creates. Kafka's default of 1 MiB is too small for the
@@ -35,7 +35,7 @@ pub(crate) struct TopicConfig {
 /// Creates topics and reads their settings.
 pub(crate) struct TopicAdmin<'t> {
     topic: &'t KafkaTopic,
-    client: AdminClient<ClientCallbacks>,
+    client: AdminClient<KafkaClientCallbacks>,
     runtime: Handle,
 }
 
@@ -47,7 +47,7 @@ impl<'t> TopicAdmin<'t> {
             client: topic
                 .options
                 .connection
-                .client(&[], ClientCallbacks::new(()))?,
+                .client(&[], KafkaClientCallbacks::new(()))?,
             runtime,
         })
     }
@@ -92,7 +92,7 @@ impl<'t> TopicAdmin<'t> {
     ///
     /// # Errors
     /// Config, if a topic is not compacted, or if the number of partitions does not fit the configuration.
-    pub(crate) fn check(&self, state: Option<&CaptureState>) -> Result<Option<TopicConfig>> {
+    pub(crate) fn check(&self, state: Option<&TopicCaptureState>) -> Result<Option<TopicConfig>> {
         let options = &self.topic.options;
         let state_topic = self.topic.state_topic();
         state.map_or(Ok(()), |state| refuse_other_partitions(self.topic, state))?;
@@ -200,7 +200,7 @@ impl<'t> TopicAdmin<'t> {
 }
 
 /// Fails if the configured number of partitions has changed since the capture began.
-pub(crate) fn refuse_other_partitions(topic: &KafkaTopic, state: &CaptureState) -> Result<()> {
+pub(crate) fn refuse_other_partitions(topic: &KafkaTopic, state: &TopicCaptureState) -> Result<()> {
     let began = state.ends.len();
     let configured = usize::from(topic.options.partitions);
     if began == configured {

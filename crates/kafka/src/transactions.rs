@@ -12,10 +12,10 @@ use rdkafka::error::{KafkaError, RDKafkaErrorCode as Code};
 use rdkafka::message::{DeliveryResult, Header, OwnedHeaders};
 use rdkafka::producer::{BaseProducer, BaseRecord, Producer as _, ProducerContext};
 
-use crate::connect::ClientCallbacks;
-use crate::ledger::{self, CaptureState, RecordSerial};
+use crate::connect::KafkaClientCallbacks;
+use crate::ledger::{self, RecordSequenceNumber, TopicCaptureState};
 use crate::record_format::HEADER;
-use crate::topic::{CaptureMetadata, KafkaTopic};
+use crate::topic::{KafkaTopic, TopicCaptureMetadata};
 
 /// LIMIT: how long a transaction may stay open. The deletes for a large table take minutes. Brokers allow 15 minutes.
 const TRANSACTION_TIMEOUT: Duration = Duration::from_secs(600);
@@ -31,7 +31,7 @@ const MAX_QUEUED: usize = 3 * GROUP;
 /// Kafka's acknowledgements for the open transaction: the end offset of each partition, and the first error.
 type DeliveryReports = Mutex<(HashMap<i32, i64>, Option<KafkaError>)>;
 
-impl ProducerContext for ClientCallbacks<DeliveryReports> {
+impl ProducerContext for KafkaClientCallbacks<DeliveryReports> {
     type DeliveryOpaque = ();
 
     fn delivery(&self, answer: &DeliveryResult<'_>, (): ()) {
@@ -46,11 +46,11 @@ impl ProducerContext for ClientCallbacks<DeliveryReports> {
 /// The producer that owns the `transactional.id` of a topic. All methods block.
 pub(crate) struct TransactionalProducer {
     topic: Arc<KafkaTopic>,
-    producer: BaseProducer<ClientCallbacks<DeliveryReports>>,
+    producer: BaseProducer<KafkaClientCallbacks<DeliveryReports>>,
     /// The topic's `max.message.bytes`.
     pub(crate) max_record: usize,
     /// The serial of the last record in the state topic.
-    serial: RecordSerial,
+    serial: RecordSequenceNumber,
 }
 
 impl TransactionalProducer {
@@ -60,7 +60,7 @@ impl TransactionalProducer {
         topic: &Arc<KafkaTopic>,
         max_record: usize,
         memory: usize,
-    ) -> Result<(Self, CaptureMetadata)> {
+    ) -> Result<(Self, TopicCaptureMetadata)> {
         let options = &topic.options;
         let properties = [
             ("transactional.id", format!("driftless.{}", options.topic)),
@@ -95,13 +95,13 @@ impl TransactionalProducer {
             .collect();
         let producer = options.connection.client(
             &properties,
-            ClientCallbacks::new(DeliveryReports::default()),
+            KafkaClientCallbacks::new(DeliveryReports::default()),
         )?;
         let mut begun = Self {
             topic: Arc::clone(topic),
             producer,
             max_record,
-            serial: RecordSerial::default(),
+            serial: RecordSequenceNumber::default(),
         };
         begun
             .producer
@@ -134,7 +134,7 @@ impl TransactionalProducer {
     }
 
     /// Writes `state` in a transaction of its own.
-    pub(crate) fn write_state(&mut self, state: &CaptureState) -> Result<()> {
+    pub(crate) fn write_state(&mut self, state: &TopicCaptureState) -> Result<()> {
         self.open()?;
         self.commit(state)
     }
@@ -214,7 +214,7 @@ impl TransactionalProducer {
     }
 
     /// Adds `state` to the open transaction, and commits it.
-    pub(crate) fn commit(&mut self, state: &CaptureState) -> Result<()> {
+    pub(crate) fn commit(&mut self, state: &TopicCaptureState) -> Result<()> {
         self.send_to_state_topic(ledger::STATE, versioned_document::encode(state))?;
         self.flush()?;
         self.producer

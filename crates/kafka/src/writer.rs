@@ -13,9 +13,9 @@ use std::time::Instant;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use driftless_core::error::{Error, ErrorKind, Result};
-use driftless_core::ledger::CommitState;
+use driftless_core::ledger::CommitSequenceState;
 use driftless_core::model::{
-    ChangeOp, ChangeSelection, CheckpointEntry, DataLayout, LaneCommit, LaneRecord, Position,
+    ChangeOp, ChangeSelection, CheckpointMarker, DataLayout, LaneCommit, LaneRecord, Position,
     RowChange, SourceTable, TopicPartition, UnixMicros, shown,
 };
 use driftless_core::sink::SinkWriter;
@@ -26,12 +26,14 @@ use rdkafka::message::{self, OwnedHeaders};
 use rdkafka::producer::BaseRecord;
 
 use crate::ledger::{
-    CaptureState, RecordSerial, TableId, {self},
+    RecordSequenceNumber, TableId, TopicCaptureState, {self},
 };
-use crate::record_format::{HEADER, RecordEffect, RecordFormat, RecordHeader, TableRecordEncoder};
+use crate::record_format::{
+    HEADER, KafkaRecordFormat, KafkaRecordHeader, KafkaRecordOperation, TableRecordEncoder,
+};
 use crate::record_seal::RecordSealer;
-use crate::row_index::TopicSurvey;
-use crate::row_stamps::RowStampIndex;
+use crate::row_index::ExistingTopicContents;
+use crate::row_stamps::RowIntegrityIndex;
 use crate::sink::KafkaSink;
 use crate::transactions::{GROUP, TransactionalProducer};
 use crate::{connect, convert, topic_admin};
@@ -45,13 +47,13 @@ const MAX_HEARTBEATS: usize = 32;
 type TableEncoder = (TableId, Arc<TableRecordEncoder>);
 
 /// Writes the commits of the capture. All methods block.
-struct TopicLane {
+struct KafkaLaneWriter {
     sink: KafkaSink,
     transactions: TransactionalProducer,
-    state: CaptureState,
+    state: TopicCaptureState,
     record: LaneRecord,
     seal: RecordSealer,
-    census: Option<RowStampIndex>,
+    census: Option<RowIntegrityIndex>,
     /// Where each partition ends if no other program has written since the survey. Empty without a survey.
     expected: HashMap<i32, i64>,
     /// The encoder of each table that this lane has written, by the table's name.
@@ -62,17 +64,17 @@ struct TopicLane {
     unlisted: Vec<String>,
     /// The key, the value and the header of the record that is being written.
     buffers: [Vec<u8>; 3],
-    /// The time of the last [`TopicLane::inspect`], and the number of partitions that it found.
+    /// The time of the last [`KafkaLaneWriter::inspect`], and the number of partitions that it found.
     inspected: Option<(Instant, usize)>,
     /// Why the stream must start again before the next commit.
     restart: Option<String>,
 }
 
-impl TopicLane {
+impl KafkaLaneWriter {
     fn commit(&mut self, commit: &LaneCommit) -> Result<()> {
         // `record` is this writer's own count, so it is never beyond what the engine has sent.
         let last = self.record.number;
-        if CommitState::of(last, commit.number, last)? == CommitState::Landed {
+        if CommitSequenceState::of(last, commit.number, last)? == CommitSequenceState::Landed {
             return Ok(());
         }
         if let Some(why) = &self.restart {
@@ -131,7 +133,10 @@ impl TopicLane {
     }
 
     /// Continues the census of `survey`, and writes each covered row and table again before compaction removes it.
-    fn uncover(&mut self, TopicSurvey { mut rows, ends }: TopicSurvey) -> Result<()> {
+    fn uncover(
+        &mut self,
+        ExistingTopicContents { mut rows, ends }: ExistingTopicContents,
+    ) -> Result<()> {
         self.census = rows.census.take();
         self.expected = ends.into_iter().collect();
         let now = driftless_core::timing::wall_clock();
@@ -142,7 +147,7 @@ impl TopicLane {
         while let Some((id, key)) = self
             .census
             .as_ref()
-            .map_or(Ok(None), RowStampIndex::take_covered)?
+            .map_or(Ok(None), RowIntegrityIndex::take_covered)?
         {
             let table = self.sink.topic.table(&mut metadata, id)?;
             let (op, (id, table, body)) = match rows.get(&table.name, &key)? {
@@ -386,9 +391,9 @@ impl TopicLane {
     /// Has `table` resynced after this commit. `why` says what is wrong with the topic.
     fn resync(&mut self, table: &str, why: &str) {
         let entry = if table.is_empty() {
-            CheckpointEntry::Replaced
+            CheckpointMarker::Replaced
         } else {
-            CheckpointEntry::Stale(table)
+            CheckpointMarker::Stale(table)
         };
         self.record.checkpoint.advance(&entry.id(), &Position::End);
         let attempt = self.sink.topic.attempt("write to");
@@ -458,7 +463,7 @@ impl TopicLane {
         let [key, value, _] = &mut self.buffers;
         let effect = encoder.encode(row, now, key, value)?;
         self.seal.hide(key);
-        let header = RecordHeader {
+        let header = KafkaRecordHeader {
             digest: 0,
             table,
             at: row.at,
@@ -466,7 +471,7 @@ impl TopicLane {
             key: row.key,
             effect,
         };
-        let is_binary = self.sink.topic.options.format == RecordFormat::Binary;
+        let is_binary = self.sink.topic.options.format == KafkaRecordFormat::Binary;
         self.send(
             partition,
             row,
@@ -477,8 +482,8 @@ impl TopicLane {
             self.send(
                 partition,
                 row,
-                RecordHeader {
-                    effect: RecordEffect::Tombstone,
+                KafkaRecordHeader {
+                    effect: KafkaRecordOperation::Tombstone,
                     ..header
                 },
                 false,
@@ -498,12 +503,12 @@ impl TopicLane {
         &mut self,
         partition: u16,
         row: RowChange<'_>,
-        header: RecordHeader<'_>,
+        header: KafkaRecordHeader<'_>,
         has_value: bool,
     ) -> Result<()> {
         let options = &self.sink.topic.options;
         let end = &mut self.state.ends[usize::from(partition)];
-        end.serial = RecordSerial {
+        end.serial = RecordSequenceNumber {
             epoch: self.transactions.epoch(),
             sequence: end.serial.sequence + 1,
         };
@@ -517,7 +522,7 @@ impl TopicLane {
             .census
             .as_mut()
             .map_or(Ok(0), |census| census.accept(at, end.serial, &header))?;
-        RecordHeader { digest, ..header }.encode(encoded)?;
+        KafkaRecordHeader { digest, ..header }.encode(encoded)?;
         self.seal.close(end.serial, at, encoded, value)?;
         let size = key.len() + value.len() + encoded.len() + OVERHEAD;
         let limit = self.transactions.max_record;
@@ -536,7 +541,7 @@ impl TopicLane {
             key: HEADER,
             value: Some(&encoded[..]),
         });
-        if options.format != RecordFormat::Binary {
+        if options.format != KafkaRecordFormat::Binary {
             let name = message::Header {
                 key: "__debezium.context.connectorLogicalName",
                 value: Some(&options.topic),
@@ -585,21 +590,21 @@ fn rows_of(changes: &ChangeSelection) -> impl Iterator<Item = RowChange<'_>> {
     })
 }
 
-/// Runs the commits of a [`TopicLane`] on threads of their own.
-pub(crate) struct KafkaWriter(Arc<Mutex<TopicLane>>);
+/// Runs the commits of a [`KafkaLaneWriter`] on threads of their own.
+pub(crate) struct KafkaWriter(Arc<Mutex<KafkaLaneWriter>>);
 
 impl KafkaWriter {
     pub(crate) fn new(
         sink: KafkaSink,
         transactions: TransactionalProducer,
-        state: CaptureState,
+        state: TopicCaptureState,
         record: LaneRecord,
-        survey: Option<TopicSurvey>,
+        survey: Option<ExistingTopicContents>,
     ) -> Result<Self> {
         let (census, expected, encoders, new_tables, unlisted, buffers, inspected, restart) =
             Default::default();
         let seal = sink.topic.seal(&state);
-        let mut lane = TopicLane {
+        let mut lane = KafkaLaneWriter {
             sink,
             transactions,
             state,

@@ -20,7 +20,7 @@ use crate::timeline::{Timeline, TimelineId};
 
 /// The part of a [`crate::TimelineFork`] that later timelines remember. Ordered by number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(crate) struct ForkPoint {
+pub(crate) struct TimelineForkPoint {
     pub number: u64,
     pub id: TimelineId,
     pub parent: TimelineId,
@@ -54,7 +54,7 @@ pub struct TimelineSpan {
 
 /// Why a request leads to no timeline.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum UnresolvedTimeline {
+enum TimelineLookupError {
     /// The cluster has gone back to before that time.
     Abandoned {
         /// The timeline on which it ran then.
@@ -72,7 +72,7 @@ enum UnresolvedTimeline {
 
 /// All timelines that a reader knows of, and those whose ancestry it follows.
 pub struct TimelineTree {
-    forks: BTreeMap<TimelineId, ForkPoint>,
+    forks: BTreeMap<TimelineId, TimelineForkPoint>,
     /// Never empty. Several in a split brain.
     tips: Vec<TimelineId>,
 }
@@ -100,7 +100,7 @@ impl TimelineTree {
         if tree.tips.is_empty() {
             // Without a choice, only forged timelines can all supersede each other.
             return Err(chosen
-                .map_or_else(|| tree.ambiguous(tree.ids()), UnresolvedTimeline::Unknown)
+                .map_or_else(|| tree.ambiguous(tree.ids()), TimelineLookupError::Unknown)
                 .into_error());
         }
         Ok(tree)
@@ -130,7 +130,7 @@ impl TimelineTree {
         };
 
         if self.tips[1..].iter().all(agrees) {
-            found.map_err(UnresolvedTimeline::into_error)
+            found.map_err(TimelineLookupError::into_error)
         } else {
             Err(self.ambiguous(self.tips.iter().copied()).into_error())
         }
@@ -160,7 +160,7 @@ impl TimelineTree {
         &self,
         tip: TimelineId,
         time: Timestamp,
-    ) -> Result<TimelineSpan, UnresolvedTimeline> {
+    ) -> Result<TimelineSpan, TimelineLookupError> {
         let mut spans = self.ancestry_of(tip).into_iter();
         let span = spans
             .rfind(|span| span.from <= Some(time))
@@ -169,7 +169,7 @@ impl TimelineTree {
         match span.until.zip(span.abandoned_until) {
             // A history has whole microseconds.
             Some((rewound_to, began)) if time.as_microsecond() > rewound_to.as_microsecond() => {
-                Err(UnresolvedTimeline::Abandoned {
+                Err(TimelineLookupError::Abandoned {
                     branch: self.newest_at(time),
                     rewound_to,
                     began,
@@ -215,7 +215,7 @@ impl TimelineTree {
     }
 
     /// Returns when the cluster had left the parent of `fork` for other timelines, if it had.
-    fn detour_before(&self, fork: &ForkPoint) -> Option<Timestamp> {
+    fn detour_before(&self, fork: &TimelineForkPoint) -> Option<Timestamp> {
         let between = self.number(fork.parent).saturating_add(1)..fork.number;
         let skipped = self
             .forks
@@ -236,8 +236,8 @@ impl TimelineTree {
             .map_or(Timeline::INITIAL.number(), |fork| fork.number)
     }
 
-    fn ambiguous(&self, ids: impl Iterator<Item = TimelineId>) -> UnresolvedTimeline {
-        UnresolvedTimeline::Ambiguous(ids.map(|id| self.name(id)).collect())
+    fn ambiguous(&self, ids: impl Iterator<Item = TimelineId>) -> TimelineLookupError {
+        TimelineLookupError::Ambiguous(ids.map(|id| self.name(id)).collect())
     }
 }
 
@@ -262,7 +262,7 @@ impl FromStr for TimelineName {
     }
 }
 
-impl UnresolvedTimeline {
+impl TimelineLookupError {
     /// Returns the error for an operator.
     fn into_error(self) -> Error {
         match self {
@@ -294,7 +294,7 @@ impl UnresolvedTimeline {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{BySite, ForkCause, SiteName, SitePair, TimelineFork};
+    use crate::{BySite, ConfiguredSite, SitePair, TimelineFork, TimelineForkCause};
 
     fn second(n: i64) -> Timestamp {
         Timestamp::from_second(n).unwrap()
@@ -310,8 +310,8 @@ mod tests {
             parent: TimelineId(parent),
             rewound_to: rewound_to.map(second),
             began: second(began),
-            cause: ForkCause::Restore,
-            location: pair.location(SiteName::Dst),
+            cause: TimelineForkCause::Restore,
+            location: pair.location(ConfiguredSite::Dst),
             cluster: None,
         };
         Timeline::after([known].into_iter(), TimelineId(began.unsigned_abs()), fork)

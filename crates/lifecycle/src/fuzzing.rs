@@ -2,13 +2,13 @@
 
 use driftless_core::control_record::ControlRecord;
 use driftless_core::error::Result;
-use driftless_core::model::{BrakeHold, ConsentScope, HeldBacklog, versioned_document};
+use driftless_core::model::{BrakeHold, ConsentScope, HeldDamageBacklog, versioned_document};
 use jiff::Timestamp;
 
 use crate::{
-    BySite, ClusterObservation, ClusterTopology, LifecycleCommand, SiteContent, SiteName, SitePair,
-    SiteReading, SiteRecord, TimelineId, TimelineTree, TransitionAction, TransitionEvidence,
-    TransitionOverrides, decide, resolve,
+    BySite, ClusterObservation, ClusterTopology, ConfiguredSite, LifecycleCommand,
+    SiteDataCondition, SitePair, SiteRecord, SiteRecordReading, TimelineId, TimelineTree,
+    TransitionAction, TransitionEvidence, TransitionOverrides, decide, resolve,
 };
 
 /// Reads one control record from each line: that of `src`, that of `dst`, and then those of witnesses. An empty line is
@@ -34,7 +34,11 @@ pub fn site_records(input: &[u8]) -> Result<()> {
     }
 
     let mut records = records.into_iter();
-    let readings = BySite::from_fn(|_| records.next().map_or(SiteReading::Unreachable, Into::into));
+    let readings = BySite::from_fn(|_| {
+        records
+            .next()
+            .map_or(SiteRecordReading::Unreachable, Into::into)
+    });
     let topology = resolve(ClusterObservation {
         pair: SitePair {
             pipeline: "state".to_owned(),
@@ -63,7 +67,7 @@ fn check_round_trip(control: &ControlRecord) {
 
 /// Does with a hold what `resume` and the brake do.
 fn accept(hold: &BrakeHold) {
-    let acceptance = hold.acceptance(&HeldBacklog::default(), ConsentScope::Shown);
+    let acceptance = hold.acceptance(&HeldDamageBacklog::default(), ConsentScope::Shown);
     let accepted = hold.clone().accept(hold, &acceptance);
     for damage in hold.named() {
         accepted.uncovered_removal(damage);
@@ -75,7 +79,7 @@ fn decide_every_command(topology: &ClusterTopology, hold: Option<BrakeHold>) {
     let is_fresh = |id: &TimelineId| topology.timelines().all(|known| !known.knows(*id));
     let fresh_id = (1..=u64::MAX).map(TimelineId).find(is_fresh);
     let evidence = TransitionEvidence {
-        content: BySite::from_fn(|_| SiteContent::Intact),
+        content: BySite::from_fn(|_| SiteDataCondition::Intact),
         cluster: Some("cluster".to_owned()),
         hold,
         primary_damage: None,
@@ -92,7 +96,7 @@ fn decide_every_command(topology: &ClusterTopology, hold: Option<BrakeHold>) {
         LifecycleCommand::Forget,
         LifecycleCommand::Backup,
     ];
-    for to in SiteName::BOTH {
+    for to in ConfiguredSite::BOTH {
         commands.extend([
             LifecycleCommand::Follow(to),
             LifecycleCommand::Copy(to),

@@ -18,15 +18,15 @@ mod topology;
 mod transition;
 
 pub use self::ancestry::{TimelineName, TimelineSpan, TimelineTree};
-pub use self::record::{EnrollmentKind, PrimaryClaim, SiteRecord, SiteRole};
+pub use self::record::{PrimaryClaim, ReplicaEnrollmentKind, SiteRecord, SiteRole};
 pub use self::refusal::{AdvisedCommand, Refusal};
-pub use self::site::{BySite, SiteLocation, SiteName, SitePair};
-pub use self::timeline::{ForkCause, Timeline, TimelineFork, TimelineId};
+pub use self::site::{BySite, ConfiguredSite, SitePair, SiteReference};
+pub use self::timeline::{Timeline, TimelineFork, TimelineForkCause, TimelineId};
 pub use self::topology::{
-    ClusterObservation, ClusterTopology, ReplicationDirection, SiteReading, TopologyCertainty,
-    resolve,
+    ClusterObservation, ClusterTopology, ReplicationDirection, SiteRecordReading,
+    TopologyCertainty, resolve,
 };
 pub use self::transition::{
-    LifecycleCommand, SiteContent, TransitionAction, TransitionEvidence, TransitionOverrides,
+    LifecycleCommand, SiteDataCondition, TransitionAction, TransitionEvidence, TransitionOverrides,
     decide,
 };

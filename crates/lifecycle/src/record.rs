@@ -9,7 +9,7 @@ use driftless_core::model::versioned_document;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use crate::site::SiteLocation;
+use crate::site::SiteReference;
 use crate::timeline::Timeline;
 
 /// Says that a timeline exists, and where its primary is. Sites, machines and backups keep these.
@@ -18,7 +18,7 @@ pub struct PrimaryClaim {
     /// The timeline.
     pub timeline: Timeline,
     /// Its primary.
-    pub primary: SiteLocation,
+    pub primary: SiteReference,
 }
 
 /// The record of a site: the field `site` of its [`ControlRecord`].
@@ -43,7 +43,7 @@ pub enum SiteRole {
         has_replica: bool,
     },
     /// Follows the primary, unless the brake holds it.
-    Replica(EnrollmentKind),
+    Replica(ReplicaEnrollmentKind),
     /// Holds the state of an earlier timeline, and keeps it until `failback`.
     Demoted,
     /// A restore has begun to write here, so the items are no state that the cluster ever had.
@@ -56,7 +56,7 @@ pub enum SiteRole {
 /// How a site became a replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum EnrollmentKind {
+pub enum ReplicaEnrollmentKind {
     /// By `run` or `clone`, which overwrite only what the file allows.
     Copy,
     /// By `failback`, which gives up what the site held.

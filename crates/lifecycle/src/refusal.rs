@@ -6,39 +6,39 @@ use driftless_core::error::{Error, ErrorKind};
 use driftless_core::model::BrakeHold;
 use jiff::Timestamp;
 
-use crate::site::{SiteName, SitePair};
+use crate::site::{ConfiguredSite, SitePair};
 
 /// The reason for which [`crate::decide`] refuses a command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Refusal {
     /// The command needs the record of this site.
-    Unreachable(SiteName),
+    Unreachable(ConfiguredSite),
     /// Both sites are primary.
     SplitBrain,
     /// The primary is a third site, at this address.
     MovedAway(String),
     /// The site is the primary since this time.
-    Primary(SiteName, Timestamp),
+    Primary(ConfiguredSite, Timestamp),
     /// Another pipeline has made `dst` a primary at this time.
     ForeignPrimary(Timestamp),
     /// The site is neither the primary nor its replica.
-    NoReplica(SiteName),
+    NoReplica(ConfiguredSite),
     /// The same for a site that is to be promoted: it lacks all changes of the current timeline.
-    Outdated(SiteName),
+    Outdated(ConfiguredSite),
     /// The site is the replica, and not the primary.
-    StillReplica(SiteName),
+    StillReplica(ConfiguredSite),
     /// There was no promotion from which the cluster could go back.
     NeverPromoted,
     /// The primary no longer holds the cluster.
-    PrimaryLost(SiteName),
+    PrimaryLost(ConfiguredSite),
     /// The primary has had damage that nobody has accepted, and that the other site may still be free of.
-    PrimaryDamaged(SiteName, Box<BrakeHold>),
+    PrimaryDamaged(ConfiguredSite, Box<BrakeHold>),
     /// The primary has got a dump from before its timeline, so the other site may be newer.
-    PrimarySetBack(SiteName),
+    PrimarySetBack(ConfiguredSite),
     /// A restore of the site to this time is not finished.
-    Restoring(SiteName, Option<Timestamp>),
+    Restoring(ConfiguredSite, Option<Timestamp>),
     /// The site is the primary already, with the state of another time than this one.
-    TooLateToRewind(SiteName, Timestamp),
+    TooLateToRewind(ConfiguredSite, Timestamp),
     /// The state of this time has the damage that the brake holds.
     AfterDamage(Timestamp, Box<BrakeHold>),
     /// The brake holds changes, and nobody has decided on them.
@@ -51,7 +51,7 @@ pub enum AdvisedCommand {
     /// Promote the replica.
     Promote,
     /// Make this site the primary as it is.
-    PromoteSite(SiteName),
+    PromoteSite(ConfiguredSite),
     /// Promote the replica with the state of this time, or else as the brake has kept it.
     PromoteBeforeDamage(Option<Timestamp>),
     /// Promote the replica with the state of this time, although that has held changes.
@@ -63,7 +63,7 @@ pub enum AdvisedCommand {
     /// Accept the held changes, or a primary that was set back.
     Resume,
     /// Restore this site in place, to this time or to the end of the history.
-    Restore(SiteName, Option<Timestamp>),
+    Restore(ConfiguredSite, Option<Timestamp>),
 }
 
 impl Refusal {
@@ -75,7 +75,7 @@ impl Refusal {
             | Self::MovedAway(_)
             | Self::ForeignPrimary(_)
             | Self::NeverPromoted => Vec::new(),
-            Self::SplitBrain => SiteName::BOTH.map(AdvisedCommand::PromoteSite).into(),
+            Self::SplitBrain => ConfiguredSite::BOTH.map(AdvisedCommand::PromoteSite).into(),
             Self::Primary(..) | Self::NoReplica(_) => vec![AdvisedCommand::Failback],
             Self::Outdated(site) => {
                 vec![AdvisedCommand::Failback, AdvisedCommand::PromoteSite(*site)]
@@ -134,14 +134,14 @@ impl Refusal {
     }
 
     fn fact(&self, pair: &SitePair) -> String {
-        let named = |site: SiteName| format!("{site} ({})", pair.addresses[site]);
+        let named = |site: ConfiguredSite| format!("{site} ({})", pair.addresses[site]);
 
         match self {
             Self::Unreachable(site) => format!("{} does not answer", named(*site)),
             Self::SplitBrain => format!(
                 "split brain: {} and {} are on timelines that do not know of each other, so neither is overwritten",
-                named(SiteName::Src),
-                named(SiteName::Dst)
+                named(ConfiguredSite::Src),
+                named(ConfiguredSite::Dst)
             ),
             Self::MovedAway(address) => {
                 format!("the cluster has moved on to {address}; use a file that names it")
@@ -152,7 +152,7 @@ impl Refusal {
             ),
             Self::ForeignPrimary(since) => format!(
                 "{} is the primary of another pipeline: it was promoted at {since:.0}; choose another `dst`",
-                named(SiteName::Dst)
+                named(ConfiguredSite::Dst)
             ),
             Self::NoReplica(site) | Self::Outdated(site) => format!(
                 "{} is the primary, and {} does not follow it",

@@ -8,14 +8,14 @@ use serde::{Deserialize, Serialize};
 /// A side of the configuration as it is written, whichever way the data flows now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum SiteName {
+pub enum ConfiguredSite {
     /// The backend under `src`.
     Src,
     /// The backend under `dst`.
     Dst,
 }
 
-impl SiteName {
+impl ConfiguredSite {
     /// Both sites.
     pub const BOTH: [Self; 2] = [Self::Src, Self::Dst];
 
@@ -30,47 +30,47 @@ impl SiteName {
 }
 
 /// Writes the site's key in the configuration, which is also its value for `--to`.
-impl fmt::Display for SiteName {
+impl fmt::Display for ConfiguredSite {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.serialize(f)
     }
 }
 
-/// One value for each [`SiteName`], which indexes it.
+/// One value for each [`ConfiguredSite`], which indexes it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct BySite<T> {
-    /// That of [`SiteName::Src`].
+    /// That of [`ConfiguredSite::Src`].
     pub src: T,
-    /// That of [`SiteName::Dst`].
+    /// That of [`ConfiguredSite::Dst`].
     pub dst: T,
 }
 
 impl<T> BySite<T> {
     /// Calls `value` for each site.
-    pub fn from_fn(mut value: impl FnMut(SiteName) -> T) -> Self {
+    pub fn from_fn(mut value: impl FnMut(ConfiguredSite) -> T) -> Self {
         Self {
-            src: value(SiteName::Src),
-            dst: value(SiteName::Dst),
+            src: value(ConfiguredSite::Src),
+            dst: value(ConfiguredSite::Dst),
         }
     }
 }
 
-impl<T> Index<SiteName> for BySite<T> {
+impl<T> Index<ConfiguredSite> for BySite<T> {
     type Output = T;
 
-    fn index(&self, site: SiteName) -> &T {
+    fn index(&self, site: ConfiguredSite) -> &T {
         match site {
-            SiteName::Src => &self.src,
-            SiteName::Dst => &self.dst,
+            ConfiguredSite::Src => &self.src,
+            ConfiguredSite::Dst => &self.dst,
         }
     }
 }
 
-impl<T> IndexMut<SiteName> for BySite<T> {
-    fn index_mut(&mut self, site: SiteName) -> &mut T {
+impl<T> IndexMut<ConfiguredSite> for BySite<T> {
+    fn index_mut(&mut self, site: ConfiguredSite) -> &mut T {
         match site {
-            SiteName::Src => &mut self.src,
-            SiteName::Dst => &mut self.dst,
+            ConfiguredSite::Src => &mut self.src,
+            ConfiguredSite::Dst => &mut self.dst,
         }
     }
 }
@@ -86,15 +86,15 @@ pub struct SitePair {
 
 /// Names a site, so that a reader with another or an edited file can tell which one is meant.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct SiteLocation {
+pub struct SiteReference {
     /// The sites of the writer's file.
     #[serde(flatten)]
     pub pair: SitePair,
     /// The one that is meant.
-    pub site: SiteName,
+    pub site: ConfiguredSite,
 }
 
-impl SiteLocation {
+impl SiteReference {
     /// Returns the address that the site had for the writer.
     pub fn address(&self) -> &str {
         &self.pair.addresses[self.site]
@@ -107,8 +107,8 @@ impl SiteLocation {
 
 impl SitePair {
     /// Returns the location of one of these sites.
-    pub fn location(&self, site: SiteName) -> SiteLocation {
-        SiteLocation {
+    pub fn location(&self, site: ConfiguredSite) -> SiteReference {
+        SiteReference {
             pair: self.clone(),
             site,
         }
@@ -125,8 +125,8 @@ impl SitePair {
     }
 
     /// Returns the only site that has this address.
-    pub fn site_at(&self, address: &str) -> Option<SiteName> {
-        SiteName::BOTH
+    pub fn site_at(&self, address: &str) -> Option<ConfiguredSite> {
+        ConfiguredSite::BOTH
             .into_iter()
             .find(|site| self.addresses[*site] == address)
             .filter(|_| !self.is_ambiguous(address))
@@ -137,7 +137,7 @@ impl SitePair {
     /// The address decides, because an operator may swap `src` and `dst`. A site may also get a
     /// new address, so the same key of a pipeline of the same name counts too, unless the former
     /// peer stands there now.
-    pub fn find(&self, location: &SiteLocation) -> Option<SiteName> {
+    pub fn find(&self, location: &SiteReference) -> Option<ConfiguredSite> {
         let same_key = &self.addresses[location.site];
         if same_key == location.address() {
             return Some(location.site);
@@ -151,7 +151,7 @@ impl SitePair {
 
     /// Whether `other` is this pair, perhaps under another name or with other addresses.
     pub(crate) fn is_same(&self, other: &Self) -> bool {
-        let is_ours = |site: &SiteName| self.contains(&other.addresses[*site]);
-        self.pipeline == other.pipeline || SiteName::BOTH.iter().all(is_ours)
+        let is_ours = |site: &ConfiguredSite| self.contains(&other.addresses[*site]);
+        self.pipeline == other.pipeline || ConfiguredSite::BOTH.iter().all(is_ours)
     }
 }

@@ -10,8 +10,8 @@ use std::hash::{Hash, Hasher};
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use crate::ancestry::ForkPoint;
-use crate::site::SiteLocation;
+use crate::ancestry::TimelineForkPoint;
+use crate::site::SiteReference;
 
 /// LIMIT: earlier forks that a timeline remembers. Each takes 130 bytes in every manifest of a backup.
 const FORKS_KEPT: usize = 24;
@@ -42,7 +42,7 @@ pub struct Timeline {
     /// How the last of those began, as in a history file of PostgreSQL. No decision reads it, and it
     /// is no part of the timeline's identity.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    earlier_forks: Vec<ForkPoint>,
+    earlier_forks: Vec<TimelineForkPoint>,
 }
 
 impl PartialEq for Timeline {
@@ -67,9 +67,9 @@ pub struct TimelineFork {
     /// When the command ran, by its machine's clock.
     pub began: Timestamp,
     /// The command.
-    pub cause: ForkCause,
+    pub cause: TimelineForkCause,
     /// The new primary, in the file of that command.
-    pub location: SiteLocation,
+    pub location: SiteReference,
     /// The id of the Teleport cluster; `None` for other data.
     pub cluster: Option<String>,
 }
@@ -77,7 +77,7 @@ pub struct TimelineFork {
 /// The command that began a timeline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum ForkCause {
+pub enum TimelineForkCause {
     /// `promote`.
     Promotion,
     /// `restore`.
@@ -153,8 +153,8 @@ impl Timeline {
     }
 
     /// Returns how this timeline and the last ones before it began.
-    pub(crate) fn fork_points(&self) -> impl Iterator<Item = ForkPoint> {
-        let own = self.fork.as_ref().map(|fork| ForkPoint {
+    pub(crate) fn fork_points(&self) -> impl Iterator<Item = TimelineForkPoint> {
+        let own = self.fork.as_ref().map(|fork| TimelineForkPoint {
             number: self.number,
             id: self.id,
             parent: fork.parent,

@@ -3,13 +3,13 @@
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use crate::record::{EnrollmentKind, PrimaryClaim, SiteRecord, SiteRole};
-use crate::site::{BySite, SiteName, SitePair};
-use crate::timeline::{ForkCause, Timeline, TimelineId};
+use crate::record::{PrimaryClaim, ReplicaEnrollmentKind, SiteRecord, SiteRole};
+use crate::site::{BySite, ConfiguredSite, SitePair};
+use crate::timeline::{Timeline, TimelineForkCause, TimelineId};
 
 /// What a site has answered when it was asked for its record.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub enum SiteReading {
+pub enum SiteRecordReading {
     /// It has this one.
     Record(Box<SiteRecord>),
     /// It has none.
@@ -20,7 +20,7 @@ pub enum SiteReading {
     Unreadable,
 }
 
-impl SiteReading {
+impl SiteRecordReading {
     /// Returns the record, if there is one.
     pub fn record(&self) -> Option<&SiteRecord> {
         match self {
@@ -35,7 +35,7 @@ impl SiteReading {
     }
 }
 
-impl From<Option<SiteRecord>> for SiteReading {
+impl From<Option<SiteRecord>> for SiteRecordReading {
     fn from(record: Option<SiteRecord>) -> Self {
         record.map_or(Self::Absent, |record| Self::Record(record.into()))
     }
@@ -47,7 +47,7 @@ pub struct ClusterObservation {
     /// The sites, as its file names them.
     pub pair: SitePair,
     /// Their answers.
-    pub readings: BySite<SiteReading>,
+    pub readings: BySite<SiteRecordReading>,
     /// What its `state_dir` and the backup remember. A witness may be old, but never lies.
     pub witnesses: Vec<PrimaryClaim>,
 }
@@ -68,7 +68,7 @@ pub enum TopologyCertainty {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplicationDirection {
     /// The site that they read.
-    pub source: SiteName,
+    pub source: ConfiguredSite,
     /// The current timeline.
     pub timeline: TimelineId,
     /// Whether the destination began with an older state of the cluster, and not empty.
@@ -78,7 +78,7 @@ pub struct ReplicationDirection {
 impl ReplicationDirection {
     /// The direction of a file as it is written.
     pub const INITIAL: Self = Self {
-        source: SiteName::Src,
+        source: ConfiguredSite::Src,
         timeline: TimelineId::INITIAL,
         is_seeded: false,
     };
@@ -88,14 +88,14 @@ impl ReplicationDirection {
 #[derive(Clone, Debug)]
 pub struct ClusterTopology {
     pair: SitePair,
-    readings: BySite<SiteReading>,
+    readings: BySite<SiteRecordReading>,
     /// One claim for each timeline that counts.
     known: Vec<PrimaryClaim>,
     /// Those that only a witness names, and against which an operator has decided.
     dismissed: Vec<PrimaryClaim>,
     /// The index of the current one. In a split brain, of any that is not superseded.
     current: usize,
-    primary: Option<SiteName>,
+    primary: Option<ConfiguredSite>,
     certainty: TopologyCertainty,
 }
 
@@ -119,7 +119,7 @@ pub fn resolve(observation: ClusterObservation) -> ClusterTopology {
     }
 
     // In the order of their weight: a primary knows best where it is.
-    let mut records: Vec<_> = SiteName::BOTH
+    let mut records: Vec<_> = ConfiguredSite::BOTH
         .iter()
         .filter_map(|site| readings[*site].record())
         .collect();
@@ -127,7 +127,7 @@ pub fn resolve(observation: ClusterObservation) -> ClusterTopology {
     let mut claims: Vec<_> = records.iter().map(|record| record.claim.clone()).collect();
     claims.push(PrimaryClaim {
         timeline: Timeline::INITIAL,
-        primary: pair.location(SiteName::Src),
+        primary: pair.location(ConfiguredSite::Src),
     });
     claims.extend(witnesses);
 
@@ -157,7 +157,7 @@ pub fn resolve(observation: ClusterObservation) -> ClusterTopology {
     // Only forged records leave no leader.
     let (current, primary) = leaders.first().copied().unwrap_or_default();
     // A dump of the primary has its record, too.
-    let is_cloned = SiteName::BOTH.iter().all(|site| {
+    let is_cloned = ConfiguredSite::BOTH.iter().all(|site| {
         let record = readings[*site].record();
         record.is_some_and(|record| {
             record.is_primary() && *record.timeline() == known[current].timeline
@@ -188,11 +188,11 @@ pub fn resolve(observation: ClusterObservation) -> ClusterTopology {
 /// Returns the primary of a timeline; `None` if that is a third site.
 fn locate(
     pair: &SitePair,
-    readings: &BySite<SiteReading>,
+    readings: &BySite<SiteRecordReading>,
     claims: &[PrimaryClaim],
     timeline: TimelineId,
-) -> Option<SiteName> {
-    let role = |site: SiteName| {
+) -> Option<ConfiguredSite> {
+    let role = |site: ConfiguredSite| {
         let record = readings[site].record()?;
         (record.timeline().id() == timeline).then_some(record.role)
     };
@@ -202,7 +202,7 @@ fn locate(
         (!denies || pair.site_at(claim.primary.address()) == Some(site)).then_some(site)
     };
 
-    let by_itself = SiteName::BOTH
+    let by_itself = ConfiguredSite::BOTH
         .into_iter()
         .find(|site| matches!(role(*site), Some(SiteRole::Primary { .. })));
     by_itself.or_else(|| {
@@ -220,7 +220,7 @@ impl ClusterTopology {
     }
 
     /// Returns the primary; `None` in a split brain, and if the cluster has moved to a third site.
-    pub fn primary(&self) -> Option<SiteName> {
+    pub fn primary(&self) -> Option<ConfiguredSite> {
         self.primary
     }
 
@@ -253,13 +253,13 @@ impl ClusterTopology {
     }
 
     /// Returns what a site has answered.
-    pub fn reading(&self, site: SiteName) -> &SiteReading {
+    pub fn reading(&self, site: ConfiguredSite) -> &SiteRecordReading {
         &self.readings[site]
     }
 
     /// Returns the topology in which `site` answers with `reading` instead.
     #[must_use]
-    pub fn with(&self, site: SiteName, reading: SiteReading) -> Self {
+    pub fn with(&self, site: ConfiguredSite, reading: SiteRecordReading) -> Self {
         let mut readings = self.readings.clone();
         readings[site] = reading;
         resolve(ClusterObservation {
@@ -270,43 +270,43 @@ impl ClusterTopology {
     }
 
     /// Returns the role that the record of `site` gives it on the current timeline.
-    pub fn role(&self, site: SiteName) -> Option<SiteRole> {
+    pub fn role(&self, site: ConfiguredSite) -> Option<SiteRole> {
         let record = self.readings[site].record()?;
         (record.timeline().id() == self.timeline().id()).then_some(record.role)
     }
 
     /// Whether a command has made `site` the primary, and it still is.
-    pub fn is_promoted(&self, site: SiteName) -> bool {
+    pub fn is_promoted(&self, site: ConfiguredSite) -> bool {
         self.primary == Some(site) && self.timeline().fork().is_some()
     }
 
     /// Whether a pipeline may write to `site` without a `failback`.
-    pub fn is_replica(&self, site: SiteName) -> bool {
+    pub fn is_replica(&self, site: ConfiguredSite) -> bool {
         let own = self.readings[site].record().map(SiteRecord::role);
         if matches!(own, Some(SiteRole::Restoring { .. })) {
             return false;
         }
         if self.primary != Some(site.other()) {
-            return site == SiteName::Dst && self.is_cascade();
+            return site == ConfiguredSite::Dst && self.is_cascade();
         }
 
         match (site, self.role(site), self.timeline().fork()) {
-            (_, Some(SiteRole::Replica(EnrollmentKind::Failback)), _) => true,
-            (SiteName::Src, ..) => false,
-            (SiteName::Dst, Some(SiteRole::Replica(EnrollmentKind::Copy)), _)
-            | (SiteName::Dst, _, None) => true,
+            (_, Some(SiteRole::Replica(ReplicaEnrollmentKind::Failback)), _) => true,
+            (ConfiguredSite::Src, ..) => false,
+            (ConfiguredSite::Dst, Some(SiteRole::Replica(ReplicaEnrollmentKind::Copy)), _)
+            | (ConfiguredSite::Dst, _, None) => true,
             // The operator has written the file since, to copy the new primary.
-            (SiteName::Dst, _, Some(fork)) => {
+            (ConfiguredSite::Dst, _, Some(fork)) => {
                 let is_new_site = fork.location.peer_address() != self.pair.addresses.dst
                     && !matches!(own, Some(SiteRole::Primary { .. } | SiteRole::Demoted));
-                fork.location.site == SiteName::Dst || is_new_site
+                fork.location.site == ConfiguredSite::Dst || is_new_site
             }
         }
     }
 
     /// Returns the time to which the cluster went back when it left `site`, if `site` has followed no
     /// timeline since. Then it still has what the operator wanted to be rid of.
-    pub fn rewound_from(&self, site: SiteName) -> Option<Timestamp> {
+    pub fn rewound_from(&self, site: ConfiguredSite) -> Option<Timestamp> {
         let mut known: Vec<_> = self.known.iter().collect();
         known.sort_by_key(|claim| claim.timeline.number());
         let elsewhere = known
@@ -324,7 +324,7 @@ impl ClusterTopology {
 
     /// Whether `site` is a primary that has got a dump from before its timeline. It has no replica
     /// whose brake would notice, and nobody has accepted that.
-    pub fn is_set_back(&self, site: SiteName) -> bool {
+    pub fn is_set_back(&self, site: ConfiguredSite) -> bool {
         let own = self.readings[site].record();
 
         self.is_promoted(site)
@@ -332,15 +332,17 @@ impl ClusterTopology {
             && (self.has_lost_record(site) || own.is_some_and(|own| own.set_back))
     }
 
-    pub(crate) fn has_lost_record(&self, primary: SiteName) -> bool {
+    pub(crate) fn has_lost_record(&self, primary: ConfiguredSite) -> bool {
         match self.readings[primary] {
-            SiteReading::Record(_) => !matches!(self.role(primary), Some(SiteRole::Primary { .. })),
+            SiteRecordReading::Record(_) => {
+                !matches!(self.role(primary), Some(SiteRole::Primary { .. }))
+            }
             // A source that was never promoted gets no record (P8).
-            SiteReading::Absent => self
+            SiteRecordReading::Absent => self
                 .timeline()
                 .fork()
-                .is_some_and(|fork| fork.cause != ForkCause::Overwrite),
-            SiteReading::Unreachable | SiteReading::Unreadable => false,
+                .is_some_and(|fork| fork.cause != TimelineForkCause::Overwrite),
+            SiteRecordReading::Unreachable | SiteRecordReading::Unreadable => false,
         }
     }
 
@@ -349,14 +351,14 @@ impl ClusterTopology {
         self.primary.is_none()
             && self.certainty != TopologyCertainty::SplitBrain
             && self.readings.dst.record().is_none()
-            && (matches!(self.role(SiteName::Src), Some(SiteRole::Replica(_)))
-                || self.readings.src == SiteReading::Unreachable)
+            && (matches!(self.role(ConfiguredSite::Src), Some(SiteRole::Replica(_)))
+                || self.readings.src == SiteRecordReading::Unreachable)
     }
 
     /// Returns which way the pipelines point. Their destination is what plain `promote` promotes.
     pub fn direction(&self) -> ReplicationDirection {
         let source = match self.primary {
-            None => SiteName::Src,
+            None => ConfiguredSite::Src,
             Some(primary) => {
                 let has_replica = self.timeline().fork().is_none()
                     || self.is_replica(primary.other())
@@ -372,9 +374,9 @@ impl ClusterTopology {
     }
 
     /// Returns the direction in which `source` is read.
-    pub fn direction_from(&self, source: SiteName) -> ReplicationDirection {
+    pub fn direction_from(&self, source: ConfiguredSite) -> ReplicationDirection {
         let is_seeded = self.role(source.other())
-            == Some(SiteRole::Replica(EnrollmentKind::Failback))
+            == Some(SiteRole::Replica(ReplicaEnrollmentKind::Failback))
             || !self.is_replica(source.other());
         ReplicationDirection {
             source,
@@ -400,22 +402,22 @@ mod tests {
             parent: TimelineId::INITIAL,
             rewound_to: None,
             began: Timestamp::UNIX_EPOCH,
-            cause: ForkCause::Promotion,
-            location: pair.location(SiteName::Dst),
+            cause: TimelineForkCause::Promotion,
+            location: pair.location(ConfiguredSite::Dst),
             cluster: None,
         };
         let claim = PrimaryClaim {
             timeline: Timeline::after([Timeline::INITIAL].iter(), TimelineId(7), fork),
-            primary: pair.location(SiteName::Dst),
+            primary: pair.location(ConfiguredSite::Dst),
         };
         let replica = SiteRecord {
-            role: SiteRole::Replica(EnrollmentKind::Failback),
+            role: SiteRole::Replica(ReplicaEnrollmentKind::Failback),
             set_back: false,
             claim,
         };
 
         let readings = BySite {
-            src: SiteReading::Unreachable,
+            src: SiteRecordReading::Unreachable,
             dst: Some(replica).into(),
         };
         let topology = resolve(ClusterObservation {

@@ -8,11 +8,11 @@ use std::fmt;
 use driftless_core::model::{BrakeHold, DetectedDamage};
 use jiff::Timestamp;
 
-use crate::record::{EnrollmentKind, PrimaryClaim, SiteRecord, SiteRole};
+use crate::record::{PrimaryClaim, ReplicaEnrollmentKind, SiteRecord, SiteRole};
 use crate::refusal::Refusal;
-use crate::site::{BySite, SiteName};
-use crate::timeline::{ForkCause, Timeline, TimelineFork, TimelineId};
-use crate::topology::{ClusterTopology, SiteReading, TopologyCertainty};
+use crate::site::{BySite, ConfiguredSite};
+use crate::timeline::{Timeline, TimelineFork, TimelineForkCause, TimelineId};
+use crate::topology::{ClusterTopology, SiteRecordReading, TopologyCertainty};
 
 /// What an operator, or a running pipeline, asks for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -22,13 +22,13 @@ pub enum LifecycleCommand {
     /// A pipeline is about to open a change stream, and asks which site has the cluster's state.
     Capture,
     /// A pipeline goes on writing to this site, from its checkpoint.
-    Follow(SiteName),
+    Follow(ConfiguredSite),
     /// A pipeline is about to make this site equal to the other: a first copy, a resync or a repair.
-    Copy(SiteName),
+    Copy(ConfiguredSite),
     /// `promote`.
     Promote {
         /// The new primary.
-        to: SiteName,
+        to: ConfiguredSite,
         /// The time whose state it gets; `None` for the newest good one.
         at: Option<Timestamp>,
     },
@@ -39,7 +39,7 @@ pub enum LifecycleCommand {
     /// `restore` into one of the two sites.
     Restore {
         /// The new primary.
-        to: SiteName,
+        to: ConfiguredSite,
         /// The time whose state it gets; `None` for the end of the history.
         at: Option<Timestamp>,
         /// The timeline whose history is read.
@@ -48,14 +48,14 @@ pub enum LifecycleCommand {
     /// `forget`.
     Forget,
     /// `gate`, for the auth servers of this site.
-    Gate(SiteName),
+    Gate(ConfiguredSite),
     /// `backup`.
     Backup,
 }
 
 /// What the items of a site show.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum SiteContent {
+pub enum SiteDataCondition {
     /// They were not read.
     #[default]
     Unknown,
@@ -69,7 +69,7 @@ pub enum SiteContent {
 #[derive(Clone, Debug)]
 pub struct TransitionEvidence {
     /// What each site holds.
-    pub content: BySite<SiteContent>,
+    pub content: BySite<SiteDataCondition>,
     /// The id of the Teleport cluster that would become the primary.
     pub cluster: Option<String>,
     /// The replica's hold, whether or not it is accepted.
@@ -99,27 +99,27 @@ pub struct TransitionOverrides {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum TransitionAction {
     /// Write the site's record, if it still has the one that was read. Otherwise the command fails.
-    Record(SiteName, Box<SiteRecord>),
+    Record(ConfiguredSite, Box<SiteRecord>),
     /// The same for a site that only learns what is decided. The command goes on if that fails.
-    Inform(SiteName, Box<SiteRecord>),
+    Inform(ConfiguredSite, Box<SiteRecord>),
     /// Claim the pipelines that write to the site, so that no earlier process can.
-    Fence(SiteName),
+    Fence(ConfiguredSite),
     /// Fence them, and remove their checkpoints and holds from the site.
-    Release(SiteName),
+    Release(ConfiguredSite),
     /// Accept the damage that the site's hold names.
-    AcceptHold(SiteName),
+    AcceptHold(ConfiguredSite),
     /// Give the site the state that the primary had at this time.
-    Rewind(SiteName, Timestamp),
+    Rewind(ConfiguredSite, Timestamp),
     /// Give the site the last changes that can be had, through the brake.
-    CatchUp(SiteName),
+    CatchUp(ConfiguredSite),
     /// Give the site the state from the history.
-    Restore(SiteName),
+    Restore(ConfiguredSite),
     /// Replicate to the site.
-    ReplicateTo(SiteName),
+    ReplicateTo(ConfiguredSite),
     /// Back up the site, and keep its history.
-    Protect(SiteName),
+    Protect(ConfiguredSite),
     /// Let auth servers start on the site.
-    OpenGate(SiteName),
+    OpenGate(ConfiguredSite),
 }
 
 /// Writes the step for a dry run.
@@ -205,7 +205,7 @@ impl TransitionInput<'_> {
         Ok(actions)
     }
 
-    fn follow(&self, to: SiteName) -> TransitionResult {
+    fn follow(&self, to: ConfiguredSite) -> TransitionResult {
         self.require_answer(to)?;
         self.refuse_foreign_primary()?;
         self.refuse_restoring(to)?;
@@ -219,7 +219,7 @@ impl TransitionInput<'_> {
         }
     }
 
-    fn copy(&self, to: SiteName) -> TransitionResult {
+    fn copy(&self, to: ConfiguredSite) -> TransitionResult {
         self.require_answer(to)?;
         let claim = match self.follow(to) {
             Ok(_) => self.topology.current().clone(),
@@ -228,7 +228,7 @@ impl TransitionInput<'_> {
         };
 
         // Only the source may know that a destination has lost the record of its promotion.
-        if *self.topology.reading(to.other()) == SiteReading::Unreachable {
+        if *self.topology.reading(to.other()) == SiteRecordReading::Unreachable {
             return Err(Refusal::Unreachable(to.other()));
         }
 
@@ -247,8 +247,8 @@ impl TransitionInput<'_> {
             None => claim.timeline.fork().is_none() || self.topology.is_cascade(),
         };
         let enrollment = match to {
-            SiteName::Src => EnrollmentKind::Failback,
-            SiteName::Dst => EnrollmentKind::Copy,
+            ConfiguredSite::Src => ReplicaEnrollmentKind::Failback,
+            ConfiguredSite::Dst => ReplicaEnrollmentKind::Copy,
         };
 
         let mut actions = Vec::new();
@@ -264,7 +264,7 @@ impl TransitionInput<'_> {
 
     /// Returns the timeline that `to` follows once it is overwritten: that of its source, or a
     /// new one if that was superseded.
-    fn claim_for_overwrite(&self, to: SiteName) -> Result<PrimaryClaim, Refusal> {
+    fn claim_for_overwrite(&self, to: ConfiguredSite) -> Result<PrimaryClaim, Refusal> {
         let source = to.other();
         self.refuse_restoring(source)?;
 
@@ -278,18 +278,23 @@ impl TransitionInput<'_> {
                 timeline: own.timeline().clone(),
                 primary: self.topology.pair().location(source),
             },
-            _ => self.begin_timeline(source, ForkCause::Overwrite, self.timeline_in(source), None),
+            _ => self.begin_timeline(
+                source,
+                TimelineForkCause::Overwrite,
+                self.timeline_in(source),
+                None,
+            ),
         })
     }
 
-    fn promote(&self, to: SiteName, at: Option<Timestamp>) -> TransitionResult {
+    fn promote(&self, to: ConfiguredSite, at: Option<Timestamp>) -> TransitionResult {
         self.require_answer(to)?;
         self.refuse_restoring(to)?;
 
         if self.topology.primary() == Some(to) {
             match self.topology.timeline().fork() {
                 Some(fork) => return self.finish_promotion(to, fork, at),
-                None if self.evidence.content[to.other()] == SiteContent::Intact => {
+                None if self.evidence.content[to.other()] == SiteDataCondition::Intact => {
                     return Err(Refusal::NeverPromoted);
                 }
                 // The other site may have taken the only record of a promotion with it.
@@ -333,7 +338,7 @@ impl TransitionInput<'_> {
         actions.push(TransitionAction::Fence(to));
         actions.extend(self.make_primary(&self.begin_timeline(
             to,
-            ForkCause::Promotion,
+            TimelineForkCause::Promotion,
             parent,
             rewound_to,
         )));
@@ -362,7 +367,7 @@ impl TransitionInput<'_> {
     /// Repeats what follows the commit point. The gate could have opened, so no item changes.
     fn finish_promotion(
         &self,
-        to: SiteName,
+        to: ConfiguredSite,
         fork: &TimelineFork,
         at: Option<Timestamp>,
     ) -> TransitionResult {
@@ -378,7 +383,7 @@ impl TransitionInput<'_> {
     }
 
     fn failback(&self) -> TransitionResult {
-        SiteName::BOTH
+        ConfiguredSite::BOTH
             .into_iter()
             .try_for_each(|site| self.require_answer(site))?;
         let primary = self.primary()?;
@@ -401,7 +406,7 @@ impl TransitionInput<'_> {
             actions.push(TransitionAction::Release(replica));
             actions.push(TransitionAction::Record(
                 replica,
-                record(current, SiteRole::Replica(EnrollmentKind::Failback)),
+                record(current, SiteRole::Replica(ReplicaEnrollmentKind::Failback)),
             ));
         }
 
@@ -439,7 +444,12 @@ impl TransitionInput<'_> {
         Ok(vec![TransitionAction::AcceptHold(replica)])
     }
 
-    fn restore(&self, to: SiteName, at: Option<Timestamp>, from: TimelineId) -> TransitionResult {
+    fn restore(
+        &self,
+        to: ConfiguredSite,
+        at: Option<Timestamp>,
+        from: TimelineId,
+    ) -> TransitionResult {
         self.require_answer(to)?;
 
         let mut actions = vec![
@@ -454,7 +464,12 @@ impl TransitionInput<'_> {
             actions.push(TransitionAction::Fence(to.other()));
         }
         actions.push(TransitionAction::Restore(to));
-        actions.extend(self.make_primary(&self.begin_timeline(to, ForkCause::Restore, from, at)));
+        actions.extend(self.make_primary(&self.begin_timeline(
+            to,
+            TimelineForkCause::Restore,
+            from,
+            at,
+        )));
         Ok(actions)
     }
 
@@ -462,7 +477,7 @@ impl TransitionInput<'_> {
     fn forget(&self) -> TransitionResult {
         let site = self.destination();
         self.require_answer(site)?;
-        SiteName::BOTH
+        ConfiguredSite::BOTH
             .into_iter()
             .try_for_each(|site| self.refuse_restoring(site))?;
 
@@ -488,7 +503,7 @@ impl TransitionInput<'_> {
     }
 
     /// Opens without the other site: a lost region must never keep the primary from restarting.
-    fn gate(&self, site: SiteName) -> TransitionResult {
+    fn gate(&self, site: ConfiguredSite) -> TransitionResult {
         self.require_answer(site)?;
         self.refuse_restoring(site)?;
 
@@ -514,10 +529,10 @@ impl TransitionInput<'_> {
         let mut actions = Vec::new();
 
         if topology.has_lost_record(primary)
-            && self.evidence.content[primary] == SiteContent::Intact
+            && self.evidence.content[primary] == SiteDataCondition::Intact
         {
-            let has_replica =
-                topology.role(primary.other()) == Some(SiteRole::Replica(EnrollmentKind::Failback));
+            let has_replica = topology.role(primary.other())
+                == Some(SiteRole::Replica(ReplicaEnrollmentKind::Failback));
             let mut repaired = record(topology.current(), SiteRole::Primary { has_replica });
             repaired.set_back = !has_replica;
             actions.push(TransitionAction::Inform(primary, repaired));
@@ -538,8 +553,8 @@ impl TransitionInput<'_> {
 
     fn begin_timeline(
         &self,
-        site: SiteName,
-        cause: ForkCause,
+        site: ConfiguredSite,
+        cause: TimelineForkCause,
         parent: TimelineId,
         rewound_to: Option<Timestamp>,
     ) -> PrimaryClaim {
@@ -570,13 +585,14 @@ impl TransitionInput<'_> {
 
         let role = match self.topology.reading(other) {
             // A file may name the primary of another cluster by mistake.
-            SiteReading::Record(own) if self.is_foreign(own) => None,
-            SiteReading::Record(own) if matches!(own.role, SiteRole::Restoring { .. }) => {
+            SiteRecordReading::Record(own) if self.is_foreign(own) => None,
+            SiteRecordReading::Record(own) if matches!(own.role, SiteRole::Restoring { .. }) => {
                 Some(own.role)
             }
-            SiteReading::Record(_) => Some(SiteRole::Demoted),
-            SiteReading::Absent
-                if other == SiteName::Dst && self.evidence.content.dst == SiteContent::Intact =>
+            SiteRecordReading::Record(_) => Some(SiteRole::Demoted),
+            SiteRecordReading::Absent
+                if other == ConfiguredSite::Dst
+                    && self.evidence.content.dst == SiteDataCondition::Intact =>
             {
                 Some(SiteRole::Demoted)
             }
@@ -597,7 +613,7 @@ impl TransitionInput<'_> {
     }
 
     /// Returns the timeline whose items a site holds.
-    fn timeline_in(&self, site: SiteName) -> TimelineId {
+    fn timeline_in(&self, site: ConfiguredSite) -> TimelineId {
         let Some(own) = self.topology.reading(site).record() else {
             return TimelineId::INITIAL;
         };
@@ -615,19 +631,19 @@ impl TransitionInput<'_> {
             .filter(|hold| hold.accepted.is_none() || hold.damage == DetectedDamage::Rewind)
     }
 
-    fn destination(&self) -> SiteName {
+    fn destination(&self) -> ConfiguredSite {
         self.topology.direction().source.other()
     }
 
     /// Returns the site that has the cluster's current state.
-    fn source(&self) -> Result<SiteName, Refusal> {
+    fn source(&self) -> Result<ConfiguredSite, Refusal> {
         if self.topology.is_cascade() {
-            return Ok(SiteName::Src);
+            return Ok(ConfiguredSite::Src);
         }
         self.primary()
     }
 
-    fn primary(&self) -> Result<SiteName, Refusal> {
+    fn primary(&self) -> Result<ConfiguredSite, Refusal> {
         match self.topology.primary() {
             Some(site) => self.refuse_restoring(site).map(|()| site),
             None if self.topology.certainty() == TopologyCertainty::SplitBrain => {
@@ -639,29 +655,29 @@ impl TransitionInput<'_> {
         }
     }
 
-    fn require_answer(&self, site: SiteName) -> Result<(), Refusal> {
+    fn require_answer(&self, site: ConfiguredSite) -> Result<(), Refusal> {
         match self.topology.reading(site).is_answer() {
             true => Ok(()),
             false => Err(Refusal::Unreachable(site)),
         }
     }
 
-    fn refuse_restoring(&self, site: SiteName) -> Result<(), Refusal> {
+    fn refuse_restoring(&self, site: ConfiguredSite) -> Result<(), Refusal> {
         match self.topology.reading(site).record().map(SiteRecord::role) {
             Some(SiteRole::Restoring { to }) => Err(Refusal::Restoring(site, to)),
             _ => Ok(()),
         }
     }
 
-    fn refuse_lost(&self, primary: SiteName) -> Result<(), Refusal> {
+    fn refuse_lost(&self, primary: ConfiguredSite) -> Result<(), Refusal> {
         match self.evidence.content[primary] {
-            SiteContent::Lost => Err(Refusal::PrimaryLost(primary)),
-            SiteContent::Intact | SiteContent::Unknown => Ok(()),
+            SiteDataCondition::Lost => Err(Refusal::PrimaryLost(primary)),
+            SiteDataCondition::Intact | SiteDataCondition::Unknown => Ok(()),
         }
     }
 
     /// Fails if the primary has come to harm while no replica's brake watched it.
-    fn refuse_damaged(&self, primary: SiteName) -> Result<(), Refusal> {
+    fn refuse_damaged(&self, primary: ConfiguredSite) -> Result<(), Refusal> {
         if let Some(hold) = &self.evidence.primary_damage {
             return Err(Refusal::PrimaryDamaged(primary, hold.clone().into()));
         }
@@ -669,7 +685,7 @@ impl TransitionInput<'_> {
         self.refuse_set_back(primary)
     }
 
-    fn refuse_set_back(&self, primary: SiteName) -> Result<(), Refusal> {
+    fn refuse_set_back(&self, primary: ConfiguredSite) -> Result<(), Refusal> {
         if self.topology.is_set_back(primary) {
             self.refuse_lost(primary)?;
             return Err(Refusal::PrimarySetBack(primary));
@@ -680,12 +696,12 @@ impl TransitionInput<'_> {
     /// Fails if `dst` is a primary that has nothing to do with `src`: the file is a mistake.
     fn refuse_foreign_primary(&self) -> Result<(), Refusal> {
         let topology = self.topology;
-        if let Some(own) = topology.reading(SiteName::Dst).record()
+        if let Some(own) = topology.reading(ConfiguredSite::Dst).record()
             && let Some(fork) = own.timeline().fork()
             && own.is_primary()
             && !topology.pair().is_same(&own.claim.primary.pair)
-            && topology.primary() != Some(SiteName::Src)
-            && !topology.is_replica(SiteName::Src)
+            && topology.primary() != Some(ConfiguredSite::Src)
+            && !topology.is_replica(ConfiguredSite::Src)
         {
             return Err(Refusal::ForeignPrimary(fork.began));
         }

@@ -14,7 +14,7 @@ use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use driftless_core::error::{Error, ErrorKind, Result};
-use driftless_core::folder_entry::FolderEntry;
+use driftless_core::folder_entry::SymlinkSafePath;
 use driftless_core::model::CheckFinding;
 use driftless_core::source::BoxedFuture;
 use futures_util::stream::{self, BoxStream};
@@ -24,7 +24,8 @@ use uuid::Uuid;
 
 use crate::layout::{OVERWRITABLE, ObjectLayout, SUMMARY, UNFINISHED};
 use crate::store::{
-    CONFLICT, ListedObject, ObjectAttributes, ObjectSkipReason, ObjectStorage, PartedUpload,
+    CONFLICT, ListedObject, ObjectAttributes, ObjectSkipReason, ObjectStorage,
+    ResumableMultipartUpload,
 };
 
 /// LIMIT: file names in one page of a listing; only one page is in memory. driftless scans the folder once for each
@@ -329,7 +330,7 @@ impl FolderStore {
                 .and_then(|()| match replaces {
                     true => folder
                         .unfinished(&id)?
-                        .replace(&FolderEntry::make(&folder.root, &name)?)
+                        .replace(&SymlinkSafePath::make(&folder.root, &name)?)
                         .map(|()| true),
                     false => folder.publish(&id, &name),
                 });
@@ -338,14 +339,14 @@ impl FolderStore {
             } else {
                 Some(format!("{UNFINISHED}/{id}"))
             };
-            drop(needless.map(|name| FolderEntry::find(&folder.root, &name)?.remove()));
+            drop(needless.map(|name| SymlinkSafePath::find(&folder.root, &name)?.remove()));
             published
         })
     }
 
     /// Finds an unfinished file.
-    fn unfinished(&self, id: &str) -> io::Result<FolderEntry> {
-        FolderEntry::find(&self.root, &format!("{UNFINISHED}/{id}"))
+    fn unfinished(&self, id: &str) -> io::Result<SymlinkSafePath> {
+        SymlinkSafePath::find(&self.root, &format!("{UNFINISHED}/{id}"))
     }
 
     /// Fails if the subfolder [`UNFINISHED`] has vanished since [`ObjectStorage::make`], probably because of an unmount.
@@ -378,7 +379,7 @@ impl FolderStore {
     /// Renames an unfinished file to `name`, unless that exists. Returns whether it renamed the file.
     fn publish(&self, id: &str, name: &str) -> io::Result<bool> {
         let unfinished = self.unfinished(id)?;
-        let named = unfinished.publish(&FolderEntry::make(&self.root, name)?);
+        let named = unfinished.publish(&SymlinkSafePath::make(&self.root, name)?);
         drop(unfinished.remove());
         match named {
             Err(_) if self.root.join(name).is_dir() => Err(io::ErrorKind::IsADirectory.into()),
@@ -389,7 +390,7 @@ impl FolderStore {
 }
 
 fn open(root: &Path, name: &str) -> io::Result<File> {
-    FolderEntry::find(root, name)?.open(OFlags::RDONLY)
+    SymlinkSafePath::find(root, name)?.open(OFlags::RDONLY)
 }
 
 /// Lists a folder that need not exist.
@@ -502,7 +503,7 @@ impl ObjectStorage for FolderStore {
 
     fn put_part<'a>(
         &'a self,
-        upload: &'a PartedUpload,
+        upload: &'a ResumableMultipartUpload,
         _: usize,
         offset: u64,
         bytes: Bytes,
@@ -519,14 +520,18 @@ impl ObjectStorage for FolderStore {
         })
     }
 
-    fn complete<'a>(&'a self, upload: &'a PartedUpload, _: Vec<String>) -> BoxedFuture<'a, bool> {
+    fn complete<'a>(
+        &'a self,
+        upload: &'a ResumableMultipartUpload,
+        _: Vec<String>,
+    ) -> BoxedFuture<'a, bool> {
         let id = upload.id.clone();
         self.blocking("create", &upload.name, move |folder, name| {
             folder.publish(&id, name)
         })
     }
 
-    fn abort<'a>(&'a self, upload: &'a PartedUpload) -> BoxedFuture<'a, ()> {
+    fn abort<'a>(&'a self, upload: &'a ResumableMultipartUpload) -> BoxedFuture<'a, ()> {
         let id = upload.id.clone();
         self.blocking("remove the parts of", &upload.name, move |folder, _| {
             folder.unfinished(&id)?.remove()
@@ -539,7 +544,7 @@ impl ObjectStorage for FolderStore {
 
     fn remove<'a>(&'a self, object: &'a ListedObject) -> BoxedFuture<'a, ()> {
         self.blocking("remove", &object.name, |folder, name| {
-            FolderEntry::find(&folder.root, name)?.remove()?;
+            SymlinkSafePath::find(&folder.root, name)?.remove()?;
 
             // As in a bucket, a folder ends with its last object. This fails for any other.
             if let Some((parent, _)) = name.rsplit_once('/') {
@@ -555,7 +560,7 @@ impl ObjectStorage for FolderStore {
 
     fn make(&self) -> BoxedFuture<'_, ()> {
         self.blocking("create", UNFINISHED, |folder, name| {
-            FolderEntry::make(&folder.root, &format!("{name}/"))?;
+            SymlinkSafePath::make(&folder.root, &format!("{name}/"))?;
             let mut abandoned = fs::read_dir(folder.root.join(name))?
                 .flatten()
                 .filter(is_abandoned);

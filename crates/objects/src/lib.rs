@@ -27,14 +27,14 @@ use std::sync::Arc;
 
 use driftless_core::error::Result;
 
-use self::settings::{ObjectLocation, ObjectSideSettings};
+use self::settings::{ObjectEndpointSettings, ObjectLocation};
 use self::store::ObjectStorage;
 
 /// Opens one side of a pipeline. Connects to nothing.
 ///
 /// # Errors
 /// Config, if the side is a bucket and this build lacks the feature `buckets`.
-pub fn open(settings: &ObjectSideSettings) -> Result<Arc<dyn ObjectStorage>> {
+pub fn open(settings: &ObjectEndpointSettings) -> Result<Arc<dyn ObjectStorage>> {
     match &settings.location {
         ObjectLocation::Folder(path) => Ok(Arc::new(folder::FolderStore::new(
             path,

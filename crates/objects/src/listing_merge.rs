@@ -19,13 +19,13 @@ pub fn pairs<'a>(
     source: ObjectStream<'a>,
     sink: ObjectStream<'a>,
 ) -> BoxStream<'a, Result<ObjectPair>> {
-    let pairs = ListingMerger {
+    let pairs = ObjectListingMerger {
         layout,
         source,
         sink: sink.fuse(),
         read_ahead: VecDeque::new(),
     };
-    let next = |mut pairs: ListingMerger<'a>| async move {
+    let next = |mut pairs: ObjectListingMerger<'a>| async move {
         Ok(pairs.next().await?.map(|pair| (pair, pairs)))
     };
     futures_util::stream::try_unfold(pairs, next).boxed()
@@ -34,7 +34,7 @@ pub fn pairs<'a>(
 type ObjectStream<'a> = BoxStream<'a, Result<ListedObject>>;
 
 /// Reads two listings side by side.
-struct ListingMerger<'a> {
+struct ObjectListingMerger<'a> {
     layout: ObjectLayout,
     source: ObjectStream<'a>,
     sink: Fuse<ObjectStream<'a>>,
@@ -42,7 +42,7 @@ struct ListingMerger<'a> {
     read_ahead: VecDeque<ListedObject>,
 }
 
-impl ListingMerger<'_> {
+impl ObjectListingMerger<'_> {
     async fn next(&mut self) -> Result<Option<ObjectPair>> {
         let Some(object) = self.source.try_next().await? else {
             return Ok(None);

@@ -11,9 +11,9 @@ use crate::store::{ARCHIVED, CONFLICT, ListedObject, ObjectSkipReason, find};
 use crate::transfer::{ObjectCopier, TransferFailure};
 
 /// LIMIT: by how much the times of two stores may mislead: their clocks differ, and a copy is written after it was read.
-/// Also how long [`ObjectVerdictCache`] are kept.
+/// Also how long [`ObjectSyncVerdictCache`] are kept.
 const RECENT: SignedDuration = SignedDuration::from_hours(1);
-/// LIMIT: entries in [`ObjectVerdictCache`], about 2 MB.
+/// LIMIT: entries in [`ObjectSyncVerdictCache`], about 2 MB.
 const MAX_VERDICTS: usize = 100_000;
 /// LIMIT: after this many archived objects have refused a read, only those that a listing shows as restored are tried.
 const MAX_ARCHIVED: usize = 100;
@@ -22,14 +22,14 @@ const MAX_REPLACED: u64 = 16 << 20;
 
 /// What a pass does.
 #[derive(Clone, Copy, Debug)]
-pub struct SyncTask {
+pub struct ObjectSyncMode {
     /// Whether it writes what the destination lacks, or only counts it.
     pub writes: bool,
     /// Whether it reads all bytes of objects that both sides have.
     pub contents: bool,
 }
 
-impl SyncTask {
+impl ObjectSyncMode {
     /// Brings the destination up to date.
     pub const COPY: Self = Self {
         writes: true,
@@ -39,7 +39,7 @@ impl SyncTask {
 
 /// What a pass has found out about an object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum ObjectVerdict {
+pub(crate) enum ObjectSyncVerdict {
     /// The destination has it, or the final version of a pending one.
     Present,
     /// The destination has its name and size, but one side cannot be read.
@@ -53,13 +53,13 @@ pub(crate) enum ObjectVerdict {
 
 /// The verdicts that have cost requests, so that the next listing need not repeat these.
 #[derive(Default)]
-pub struct ObjectVerdictCache {
+pub struct ObjectSyncVerdictCache {
     since: Timestamp,
-    known: HashMap<u64, ObjectVerdict>,
+    known: HashMap<u64, ObjectSyncVerdict>,
     archived: usize,
 }
 
-impl ObjectVerdictCache {
+impl ObjectSyncVerdictCache {
     fn key(&self, object: &ListedObject, copy: Option<&ListedObject>) -> u64 {
         self.known.hasher().hash_one((
             &object.name,
@@ -82,15 +82,15 @@ impl ObjectCopier {
         &self,
         object: &ListedObject,
         copy: Option<&ListedObject>,
-        task: SyncTask,
+        task: ObjectSyncMode,
         now: Timestamp,
-    ) -> Option<ObjectVerdict> {
+    ) -> Option<ObjectSyncVerdict> {
         let mut verdicts = self.verdicts.lock();
         if now.duration_since(verdicts.since).abs() > RECENT || verdicts.known.len() > MAX_VERDICTS
         {
-            *verdicts = ObjectVerdictCache {
+            *verdicts = ObjectSyncVerdictCache {
                 since: now,
-                ..ObjectVerdictCache::default()
+                ..ObjectSyncVerdictCache::default()
             };
         }
         let obstacle = if is_portable(&object.name) {
@@ -103,26 +103,29 @@ impl ObjectCopier {
         let listed = match (copy, blocking) {
             (Some(copy), Some(ObjectSkipReason::Archived)) if copy.size == object.size => {
                 Some(if task.contents {
-                    ObjectVerdict::Uncompared
+                    ObjectSyncVerdict::Uncompared
                 } else {
-                    ObjectVerdict::Present
+                    ObjectSyncVerdict::Present
                 })
             }
-            (_, Some(obstacle)) => Some(ObjectVerdict::LeftOut(obstacle)),
+            (_, Some(obstacle)) => Some(ObjectSyncVerdict::LeftOut(obstacle)),
             (None, None) => {
                 let is_new = object
                     .modified
                     .is_some_and(|at| now.duration_since(at).as_secs() < 5);
-                (!task.writes && obstacle.is_none() && !is_new).then_some(ObjectVerdict::Missing)
+                (!task.writes && obstacle.is_none() && !is_new)
+                    .then_some(ObjectSyncVerdict::Missing)
             }
             (Some(copy), None) if self.may_change(object, copy) => {
                 let is_settled = copy.size == object.size
                     && object.modified < copy.modified
                     && !is_recent(object, now);
-                (is_settled && !task.contents).then_some(ObjectVerdict::Present)
+                (is_settled && !task.contents).then_some(ObjectSyncVerdict::Present)
             }
-            (Some(copy), None) if copy.size != object.size => Some(ObjectVerdict::Different),
-            (Some(_), None) => (task.writes || !task.contents).then_some(ObjectVerdict::Present),
+            (Some(copy), None) if copy.size != object.size => Some(ObjectSyncVerdict::Different),
+            (Some(_), None) => {
+                (task.writes || !task.contents).then_some(ObjectSyncVerdict::Present)
+            }
         };
         listed.or_else(|| verdicts.known.get(&verdicts.key(object, copy)).copied())
     }
@@ -137,8 +140,8 @@ impl ObjectCopier {
         &self,
         object: &ListedObject,
         copy: Option<&ListedObject>,
-        task: SyncTask,
-    ) -> Result<ObjectVerdict> {
+        task: ObjectSyncMode,
+    ) -> Result<ObjectSyncVerdict> {
         let _turn = self.turn(&object.name).await;
         let found = match copy {
             None if task.writes => self.copy(object).await,
@@ -148,24 +151,24 @@ impl ObjectCopier {
         };
         let has = |error: &Error, code| error.code() == Some(code);
         let verdict = match found {
-            Ok(verdict) if copy.is_none() || verdict == ObjectVerdict::Outdated => {
+            Ok(verdict) if copy.is_none() || verdict == ObjectSyncVerdict::Outdated => {
                 return Ok(verdict);
             }
             Ok(verdict) => verdict,
             Err(TransferFailure::Source(error) | TransferFailure::Sink(error))
                 if has(&error, ARCHIVED) && copy.is_some_and(|copy| copy.size == object.size) =>
             {
-                ObjectVerdict::Uncompared
+                ObjectSyncVerdict::Uncompared
             }
             Err(TransferFailure::Source(error)) if has(&error, ARCHIVED) => {
-                ObjectVerdict::LeftOut(ObjectSkipReason::Archived)
+                ObjectSyncVerdict::LeftOut(ObjectSkipReason::Archived)
             }
             // Not remembered: an operator who has granted the permission is waiting.
             Err(TransferFailure::Source(error)) if error.kind() == ErrorKind::Refused => {
-                return Ok(ObjectVerdict::LeftOut(ObjectSkipReason::Denied));
+                return Ok(ObjectSyncVerdict::LeftOut(ObjectSkipReason::Denied));
             }
             Err(TransferFailure::Sink(error)) if has(&error, CONFLICT) => {
-                ObjectVerdict::LeftOut(ObjectSkipReason::Conflict)
+                ObjectSyncVerdict::LeftOut(ObjectSkipReason::Conflict)
             }
             Err(TransferFailure::Source(error) | TransferFailure::Sink(error)) => {
                 return Err(error);
@@ -175,7 +178,7 @@ impl ObjectCopier {
         let key = verdicts.key(object, copy);
         verdicts.known.insert(key, verdict);
         verdicts.archived +=
-            usize::from(verdict == ObjectVerdict::LeftOut(ObjectSkipReason::Archived));
+            usize::from(verdict == ObjectSyncVerdict::LeftOut(ObjectSkipReason::Archived));
         Ok(verdict)
     }
 
@@ -183,7 +186,7 @@ impl ObjectCopier {
     async fn confirm_missing(
         &self,
         object: &ListedObject,
-    ) -> Result<ObjectVerdict, TransferFailure> {
+    ) -> Result<ObjectSyncVerdict, TransferFailure> {
         if object.obstacle.is_some() {
             self.source
                 .read(object, 0..object.size.min(1))
@@ -192,9 +195,9 @@ impl ObjectCopier {
         }
         let has_arrived = matches!(find(&*self.sink, &object.name).await, Ok(Some(copy)) if copy.size == object.size);
         Ok(if has_arrived {
-            ObjectVerdict::Present
+            ObjectSyncVerdict::Present
         } else {
-            ObjectVerdict::Missing
+            ObjectSyncVerdict::Missing
         })
     }
 
@@ -203,8 +206,8 @@ impl ObjectCopier {
         &self,
         object: &ListedObject,
         copy: &ListedObject,
-        task: SyncTask,
-    ) -> Result<ObjectVerdict, TransferFailure> {
+        task: ObjectSyncMode,
+    ) -> Result<ObjectSyncVerdict, TransferFailure> {
         let _memory = self.budget.take(object.size + copy.size).await;
         let (ours, theirs) = tokio::join!(
             self.source.open(object, object.size),
@@ -219,19 +222,19 @@ impl ObjectCopier {
             .map(|one| bytes != old_bytes && self.layout.is_truncated(&object.name, one));
         let loses_more = is_truncated && (!was_truncated || bytes.len() < old_bytes.len());
         let verdict = match (attributes.is_pending(), old.is_pending()) {
-            (true, false) => ObjectVerdict::Present,
-            _ if loses_more => ObjectVerdict::LeftOut(ObjectSkipReason::Superseded),
-            (false, true) if self.layout.is_summary(&object.name) => ObjectVerdict::Outdated,
-            _ if bytes == old_bytes => ObjectVerdict::Present,
+            (true, false) => ObjectSyncVerdict::Present,
+            _ if loses_more => ObjectSyncVerdict::LeftOut(ObjectSkipReason::Superseded),
+            (false, true) if self.layout.is_summary(&object.name) => ObjectSyncVerdict::Outdated,
+            _ if bytes == old_bytes => ObjectSyncVerdict::Present,
             _ if self.source.is_mutable(&object.name) != self.sink.is_mutable(&object.name) => {
-                ObjectVerdict::LeftOut(ObjectSkipReason::Overwritten)
+                ObjectSyncVerdict::LeftOut(ObjectSkipReason::Overwritten)
             }
             (false, false) if is_superseded && !was_truncated => {
-                ObjectVerdict::LeftOut(ObjectSkipReason::Superseded)
+                ObjectSyncVerdict::LeftOut(ObjectSkipReason::Superseded)
             }
-            _ => ObjectVerdict::Outdated,
+            _ => ObjectSyncVerdict::Outdated,
         };
-        if verdict == ObjectVerdict::Outdated && task.writes {
+        if verdict == ObjectSyncVerdict::Outdated && task.writes {
             self.sink.replace(copy, bytes, &attributes).await?;
             (self.created)(object);
         }

@@ -38,7 +38,7 @@ const OPTIONS: [&str; 15] = [
 
 /// The settings of one side.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ObjectSideSettings {
+pub struct ObjectEndpointSettings {
     /// What the side holds.
     pub layout: ObjectLayout,
     /// The bucket or the folder.
@@ -107,7 +107,7 @@ pub struct S3Location {
     pub is_backup: bool,
 }
 
-impl fmt::Display for ObjectSideSettings {
+impl fmt::Display for ObjectEndpointSettings {
     /// Writes the side's name in messages.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let path = format!("/{}", self.prefix);
@@ -123,7 +123,7 @@ impl fmt::Display for ObjectSideSettings {
     }
 }
 
-impl ObjectSideSettings {
+impl ObjectEndpointSettings {
     /// Reads the keys of `src` or `dst`.
     pub fn read(keys: ConfigSection<'_>) -> Result<Self> {
         keys.accept(&["type"]);
@@ -465,8 +465,8 @@ fn is_host(text: &str) -> bool {
 mod tests {
     use super::*;
 
-    fn parsed(uri: &str) -> ObjectSideSettings {
-        ObjectSideSettings::parse(uri, ObjectLayout::Recordings).unwrap()
+    fn parsed(uri: &str) -> ObjectEndpointSettings {
+        ObjectEndpointSettings::parse(uri, ObjectLayout::Recordings).unwrap()
     }
 
     #[test]
@@ -521,7 +521,7 @@ mod tests {
             ("gs://bucket/records", "only from an option"),
             ("file://var/lib", "absolute path"),
         ] {
-            let said = ObjectSideSettings::parse(uri, ObjectLayout::Recordings).unwrap_err();
+            let said = ObjectEndpointSettings::parse(uri, ObjectLayout::Recordings).unwrap_err();
             assert!(
                 said.contains(why) && !said.contains("planted"),
                 "{uri}: {said}"
@@ -531,7 +531,7 @@ mod tests {
 
     #[test]
     fn side_contains_the_folders_that_its_layout_lists() {
-        let raw = |uri| ObjectSideSettings::parse(uri, ObjectLayout::Raw).unwrap();
+        let raw = |uri| ObjectEndpointSettings::parse(uri, ObjectLayout::Raw).unwrap();
         assert!(raw("s3://b/a").contains(&raw("s3://b/a/copy?region=eu-west-1")));
         assert!(raw("file:///a").contains(&raw("file:///a/")));
         assert!(!raw("s3://b/a").contains(&raw("s3://b/ab")));

@@ -99,7 +99,7 @@ impl ObjectAttributes {
 
 /// An upload of one object in parts. It outlives the process that began it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PartedUpload {
+pub struct ResumableMultipartUpload {
     /// The name of the object.
     pub name: String,
     /// The id that [`ObjectStorage::begin`] returned.
@@ -173,7 +173,7 @@ pub trait ObjectStorage: Send + Sync {
     /// [`driftless_core::error::ErrorKind::PositionLost`] if the store no longer has the upload.
     fn put_part<'a>(
         &'a self,
-        upload: &'a PartedUpload,
+        upload: &'a ResumableMultipartUpload,
         index: usize,
         offset: u64,
         bytes: Bytes,
@@ -182,12 +182,12 @@ pub trait ObjectStorage: Send + Sync {
     /// Creates the object from the parts with these ids, unless its name exists. Returns whether it was created.
     fn complete<'a>(
         &'a self,
-        upload: &'a PartedUpload,
+        upload: &'a ResumableMultipartUpload,
         parts: Vec<String>,
     ) -> BoxedFuture<'a, bool>;
 
     /// Removes the parts of an upload.
-    fn abort<'a>(&'a self, upload: &'a PartedUpload) -> BoxedFuture<'a, ()>;
+    fn abort<'a>(&'a self, upload: &'a ResumableMultipartUpload) -> BoxedFuture<'a, ()>;
 
     /// Returns whether the store itself refuses an upload that was damaged in transit.
     fn verifies_uploads(&self) -> bool;

@@ -11,7 +11,7 @@ use jiff::Timestamp;
 use tokio::task::JoinSet;
 
 use crate::listing_merge::pairs;
-use crate::object_verdict::{ObjectVerdict, SyncTask};
+use crate::object_verdict::{ObjectSyncMode, ObjectSyncVerdict};
 use crate::store::{ListedObject, ObjectSkipReason};
 use crate::transfer::ObjectCopier;
 
@@ -52,7 +52,7 @@ impl ObjectCount {
 
 /// What a pass has found so far.
 #[derive(Debug, Default)]
-pub struct SyncTally {
+pub struct ObjectSyncCounts {
     /// The objects of the source.
     pub listed: ObjectCount,
     /// Objects that the destination lacked. A pass that writes counts them after it has copied them.
@@ -75,19 +75,19 @@ pub struct SyncTally {
     pub done: String,
 }
 
-impl SyncTally {
-    fn add(&mut self, object: &ListedObject, verdict: Result<ObjectVerdict>) {
+impl ObjectSyncCounts {
+    fn add(&mut self, object: &ListedObject, verdict: Result<ObjectSyncVerdict>) {
         self.listed.add(object);
         if object.has_later_versions {
             self.rewritten.add(object);
         }
         match verdict {
-            Ok(ObjectVerdict::Present) => {}
-            Ok(ObjectVerdict::Uncompared) => self.uncompared.add(object),
-            Ok(ObjectVerdict::Missing) => self.missing.add(object),
-            Ok(ObjectVerdict::Outdated) => self.outdated.add(object),
-            Ok(ObjectVerdict::Different) => self.different.add(object),
-            Ok(ObjectVerdict::LeftOut(obstacle)) => {
+            Ok(ObjectSyncVerdict::Present) => {}
+            Ok(ObjectSyncVerdict::Uncompared) => self.uncompared.add(object),
+            Ok(ObjectSyncVerdict::Missing) => self.missing.add(object),
+            Ok(ObjectSyncVerdict::Outdated) => self.outdated.add(object),
+            Ok(ObjectSyncVerdict::Different) => self.different.add(object),
+            Ok(ObjectSyncVerdict::LeftOut(obstacle)) => {
                 self.left_out.entry(obstacle).or_default().add(object)
             }
             Err(error) => {
@@ -113,10 +113,10 @@ impl SyncTally {
 /// If a side is down. A later pass with the same tally goes on after the objects that have failed.
 pub async fn pass(
     copier: &Arc<ObjectCopier>,
-    task: SyncTask,
+    task: ObjectSyncMode,
     prefix: &str,
-    tally: &mut SyncTally,
-    progress: &(dyn Fn(&SyncTally) + Sync),
+    tally: &mut ObjectSyncCounts,
+    progress: &(dyn Fn(&ObjectSyncCounts) + Sync),
 ) -> Result<()> {
     let ObjectCopier { source, sink, .. } = &**copier;
     let after = tally.done.clone();
@@ -128,7 +128,7 @@ pub async fn pass(
     };
     let mut pairs = pairs(copier.layout, source.list(prefix, &after), copies);
     // `open` maps the number of each running object to the name that was listed before it.
-    let mut running = JoinSet::<(u64, ListedObject, Result<ObjectVerdict>)>::new();
+    let mut running = JoinSet::<(u64, ListedObject, Result<ObjectSyncVerdict>)>::new();
     let mut open = BTreeMap::new();
     let mut last = after.clone();
     let mut number = 0;

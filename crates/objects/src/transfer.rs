@@ -22,8 +22,8 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::Instant;
 
 use crate::layout::ObjectLayout;
-use crate::object_verdict::{ObjectVerdict, ObjectVerdictCache};
-use crate::store::{ListedObject, ObjectAttributes, ObjectStorage, PartedUpload, find};
+use crate::object_verdict::{ObjectSyncVerdict, ObjectSyncVerdictCache};
+use crate::store::{ListedObject, ObjectAttributes, ObjectStorage, ResumableMultipartUpload, find};
 
 /// Size of a part in bytes. S3 and GCS need at least 5 MiB.
 const PART_SIZE: u64 = 8 << 20;
@@ -112,12 +112,12 @@ pub struct ObjectCopier {
     /// The names of the objects that are being copied.
     pub busy: Mutex<HashSet<String>>,
     /// What earlier passes have found out.
-    pub verdicts: Mutex<ObjectVerdictCache>,
+    pub verdicts: Mutex<ObjectSyncVerdictCache>,
 }
 
 /// The first line of the local file that records a multipart upload.
 #[derive(PartialEq, Eq, Serialize, Deserialize)]
-struct UploadHeader {
+struct UploadStateFileHeader {
     size: u64,
     tag: String,
     id: String,
@@ -153,7 +153,7 @@ impl ObjectCopier {
     pub(crate) async fn copy(
         &self,
         object: &ListedObject,
-    ) -> Result<ObjectVerdict, TransferFailure> {
+    ) -> Result<ObjectSyncVerdict, TransferFailure> {
         let created = if object.size <= PART_SIZE {
             self.whole(object).await
         } else {
@@ -162,14 +162,14 @@ impl ObjectCopier {
         if let Some(checksums) = created? {
             self.read_back(object, &checksums).await?;
             (self.created)(object);
-            return Ok(ObjectVerdict::Missing);
+            return Ok(ObjectSyncVerdict::Missing);
         }
         match find(&*self.sink, &object.name).await? {
-            Some(copy) if copy.size == object.size => Ok(ObjectVerdict::Present),
+            Some(copy) if copy.size == object.size => Ok(ObjectSyncVerdict::Present),
             Some(_) if self.sink.is_mutable(&object.name) => {
                 Err(Error::transient(format!("cannot create {}: another version has just arrived", object.name)).into())
             }
-            Some(_) => Ok(ObjectVerdict::Different),
+            Some(_) => Ok(ObjectSyncVerdict::Different),
             None => Err(Error::transient(format!(
                 "cannot create {}: the destination says that this name is in use, but lists no such object",
                 object.name
@@ -183,7 +183,7 @@ impl ObjectCopier {
         &self,
         object: &ListedObject,
         copy: &ListedObject,
-    ) -> Result<ObjectVerdict, TransferFailure> {
+    ) -> Result<ObjectSyncVerdict, TransferFailure> {
         for range in parts(object.size) {
             let _memory = self.budget.take(2 * (range.end - range.start)).await;
             match tokio::try_join!(
@@ -191,13 +191,13 @@ impl ObjectCopier {
                 self.sink.read(copy, range)
             ) {
                 Err(error) if error.kind() == ErrorKind::Refused => {
-                    return Ok(ObjectVerdict::Uncompared);
+                    return Ok(ObjectSyncVerdict::Uncompared);
                 }
-                Ok((ours, theirs)) if ours != theirs => return Ok(ObjectVerdict::Different),
+                Ok((ours, theirs)) if ours != theirs => return Ok(ObjectSyncVerdict::Different),
                 read => drop(read?),
             }
         }
-        Ok(ObjectVerdict::Present)
+        Ok(ObjectSyncVerdict::Present)
     }
 
     fn checksum(&self, bytes: &Bytes) -> String {
@@ -263,8 +263,8 @@ impl ObjectCopier {
         object: &ListedObject,
         attributes: &ObjectAttributes,
         record: &Path,
-    ) -> Result<(PartedUpload, Vec<UploadedPart>)> {
-        let upload = |id| PartedUpload {
+    ) -> Result<(ResumableMultipartUpload, Vec<UploadedPart>)> {
+        let upload = |id| ResumableMultipartUpload {
             name: object.name.clone(),
             id,
             attributes: attributes.clone(),
@@ -276,7 +276,7 @@ impl ObjectCopier {
             .lines()
             .map_while(|line| serde_json::from_str(line).ok())
             .collect();
-        let id = match serde_json::from_str::<UploadHeader>(first) {
+        let id = match serde_json::from_str::<UploadStateFileHeader>(first) {
             Ok(header) if (header.size, &header.tag) == (object.size, &object.tag) => header.id,
             outdated => {
                 if let Ok(header) = outdated {
@@ -296,7 +296,7 @@ impl ObjectCopier {
         drop(std::fs::remove_file(&new));
         append(
             &new,
-            &UploadHeader {
+            &UploadStateFileHeader {
                 size: object.size,
                 tag: object.tag.clone(),
                 id: id.clone(),
@@ -310,7 +310,7 @@ impl ObjectCopier {
     async fn put_parts(
         &self,
         object: &ListedObject,
-        upload: &PartedUpload,
+        upload: &ResumableMultipartUpload,
         record: &Path,
         done: &mut Vec<UploadedPart>,
     ) -> Result<()> {

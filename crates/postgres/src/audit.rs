@@ -11,7 +11,9 @@ use jiff::Timestamp;
 use uuid::Uuid;
 
 use crate::body::{self, ColumnValue, ColumnValueIter};
-use crate::table_shape::{ColumnShape, IndexShape, TableConstraint, TableShape, TableShapeCache};
+use crate::table_shape::{
+    ColumnDefinition, IndexDefinition, TableConstraint, TableDefinition, TableDefinitionCache,
+};
 use crate::wire::frames::EPOCH_MICROS;
 
 /// The name of the table in which Teleport stores audit events.
@@ -46,15 +48,15 @@ const COLUMNS: [(&str, u32, &str, &str); 6] = [
 ];
 
 /// Returns the definition of table `events` as Teleport creates it in schema version 1.
-pub(crate) fn shape() -> TableShape {
+pub(crate) fn shape() -> TableDefinition {
     let columns =
         (1..).zip(COLUMNS).map(
-            |(number, (name, type_oid, type_name, output))| ColumnShape {
+            |(number, (name, type_oid, type_name, output))| ColumnDefinition {
                 default: (name == "creation_time").then(|| "now()".into()),
-                ..ColumnShape::built_in(number, name, type_oid, type_name, output)
+                ..ColumnDefinition::built_in(number, name, type_oid, type_name, output)
             },
         );
-    let index = |name: &str, rest: &str| IndexShape {
+    let index = |name: &str, rest: &str| IndexDefinition {
         name: name.into(),
         unique: false,
         definition: format!("CREATE INDEX {name} ON {EVENTS} USING {rest}"),
@@ -64,7 +66,7 @@ pub(crate) fn shape() -> TableShape {
         Uuid::nil()
     );
     let definition = "PRIMARY KEY (event_time, event_id)".into();
-    TableShape {
+    TableDefinition {
         schema: "public".into(),
         name: "events".into(),
         binary: true,
@@ -81,21 +83,21 @@ pub(crate) fn shape() -> TableShape {
             index("events_creation_time_idx", "brin (creation_time)"),
             index("events_search_session_events_idx", &of_sessions),
         ],
-        ..TableShape::default()
+        ..TableDefinition::default()
     }
 }
 
 /// Reads and writes events as Teleport stores them in PostgreSQL.
 pub(crate) struct PostgresAuditCodec {
     table: Arc<SourceTable>,
-    shapes: TableShapeCache,
+    shapes: TableDefinitionCache,
 }
 
 impl PostgresAuditCodec {
     pub(crate) fn new() -> Self {
         Self {
             table: shape().table(),
-            shapes: TableShapeCache::default(),
+            shapes: TableDefinitionCache::default(),
         }
     }
 
@@ -122,7 +124,7 @@ impl AuditEventCodec for PostgresAuditCodec {
     }
 
     fn refuse_other(&self, table: &SourceTable) -> Result<()> {
-        let shape = TableShape::of(table)?;
+        let shape = TableDefinition::of(table)?;
         let has = |name: &str, oid| {
             shape
                 .columns

@@ -15,7 +15,7 @@
 
 use driftless_core::error::{Error, Result};
 
-use crate::table_shape::TableShape;
+use crate::table_shape::TableDefinition;
 
 /// The value of one column of a row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -162,7 +162,7 @@ pub(crate) fn push_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
 ///
 /// # Errors
 /// Corrupt if `body` is not a body of the table, or if a key column is null or omitted.
-pub fn key_of(shape: &TableShape, body: &[u8], out: &mut Vec<u8>) -> Result<()> {
+pub fn key_of(shape: &TableDefinition, body: &[u8], out: &mut Vec<u8>) -> Result<()> {
     let columns = ColumnValueIter::expect(body, shape.columns.len())?;
     // Nearly all keys have their columns in table order, which takes one pass over the body. Other keys take one pass
     // per key column.
@@ -189,7 +189,7 @@ pub fn key_of(shape: &TableShape, body: &[u8], out: &mut Vec<u8>) -> Result<()> 
     Ok(())
 }
 
-fn push_key(shape: &TableShape, value: ColumnValue<'_>, out: &mut Vec<u8>) -> Result<()> {
+fn push_key(shape: &TableDefinition, value: ColumnValue<'_>, out: &mut Vec<u8>) -> Result<()> {
     let why = if value == ColumnValue::Null {
         "a key column is null"
     } else {
@@ -209,7 +209,7 @@ fn push_key(shape: &TableShape, value: ColumnValue<'_>, out: &mut Vec<u8>) -> Re
 /// # Errors
 /// The iterator yields Corrupt if `key` is not a key of a table with this `shape`.
 pub fn key_columns<'a>(
-    shape: &TableShape,
+    shape: &TableDefinition,
     key: &'a [u8],
 ) -> impl Iterator<Item = Result<&'a [u8]>> + use<'a> {
     let flat = shape.flat_key;
@@ -240,8 +240,8 @@ pub fn key_columns<'a>(
 /// # Errors
 /// Corrupt if `older` or `patch` is not a body of its shape.
 pub fn fill(
-    older: (&TableShape, &[u8]),
-    patch: (&TableShape, &[u8]),
+    older: (&TableDefinition, &[u8]),
+    patch: (&TableDefinition, &[u8]),
     out: &mut Vec<u8>,
 ) -> Result<bool> {
     let (older_shape, older_body) = older;
@@ -286,7 +286,7 @@ pub fn fill(
 /// # Errors
 /// Corrupt if a row does not match its shape or has an omitted value. Also if a column is text in one row and binary in
 /// the other.
-pub fn same(source: (&TableShape, &[u8]), sink: (&TableShape, &[u8])) -> Result<bool> {
+pub fn same(source: (&TableDefinition, &[u8]), sink: (&TableDefinition, &[u8])) -> Result<bool> {
     let (shape, body) = source;
     let (other_shape, other_body) = sink;
     let columns = ColumnValueIter::expect(body, shape.columns.len())?;
@@ -335,7 +335,7 @@ fn same_value(value: ColumnValue<'_>, other: ColumnValue<'_>) -> Result<bool> {
 
 /// Fails unless `body` is one complete body of a table with this `shape`.
 #[cfg(test)]
-pub(crate) fn check(shape: &TableShape, body: &[u8]) -> Result<()> {
+pub(crate) fn check(shape: &TableDefinition, body: &[u8]) -> Result<()> {
     let mut columns = ColumnValueIter::expect(body, shape.columns.len())?;
     for value in columns.by_ref() {
         value?;
@@ -353,18 +353,18 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::table_shape::ColumnShape;
+    use crate::table_shape::ColumnDefinition;
 
-    fn shape(names: &[&str], key: &[usize]) -> TableShape {
-        let column = |name: &&str| ColumnShape {
+    fn shape(names: &[&str], key: &[usize]) -> TableDefinition {
+        let column = |name: &&str| ColumnDefinition {
             name: (*name).to_owned(),
-            ..ColumnShape::default()
+            ..ColumnDefinition::default()
         };
-        TableShape {
+        TableDefinition {
             columns: names.iter().map(column).collect(),
             key: key.to_vec(),
             binary: true,
-            ..TableShape::default()
+            ..TableDefinition::default()
         }
     }
 
@@ -375,7 +375,7 @@ mod tests {
         out
     }
 
-    fn key(shape: &TableShape, body: &[u8]) -> Result<Vec<u8>> {
+    fn key(shape: &TableDefinition, body: &[u8]) -> Result<Vec<u8>> {
         let mut out = Vec::new();
         key_of(shape, body, &mut out).map(|()| out)
     }

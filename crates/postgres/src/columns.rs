@@ -14,7 +14,7 @@ use fallible_iterator::FallibleIterator as _;
 use serde_json::Value as Json;
 
 use crate::body::{self, ColumnValue};
-use crate::table_shape::{ColumnShape, TableShapeCache};
+use crate::table_shape::{ColumnDefinition, TableDefinitionCache};
 
 const JSONB: u32 = 3802;
 const NUMERIC: u32 = 1700;
@@ -53,9 +53,9 @@ const ERA: i64 = 146_097 * DAY;
 
 /// Decodes the rows of any PostgreSQL table into JSON columns.
 #[derive(Default)]
-pub(crate) struct PgColumns(TableShapeCache);
+pub(crate) struct PostgresColumnReader(TableDefinitionCache);
 
-impl ColumnReader for PgColumns {
+impl ColumnReader for PostgresColumnReader {
     fn describe(&self, table: &Arc<SourceTable>) -> Result<TableColumns> {
         if table.is_pseudo() {
             let columns = vec![
@@ -95,7 +95,7 @@ impl ColumnReader for PgColumns {
         let shape = self.0.get(table)?;
         let columns = body::key_columns(&shape, key).zip(&shape.key);
         // Two keys that cannot be decoded must still differ.
-        let exact = |column: &ColumnShape, value| {
+        let exact = |column: &ColumnDefinition, value| {
             json(column, value, column.binary).unwrap_or_else(|| text(value))
         };
         columns
@@ -128,7 +128,7 @@ impl ColumnReader for PgColumns {
 }
 
 /// Returns the object id of the column's type, or of its base type if it is a domain.
-fn oid(column: &ColumnShape) -> u32 {
+fn oid(column: &ColumnDefinition) -> u32 {
     if column.base_oid == 0 {
         column.type_oid
     } else {
@@ -136,7 +136,7 @@ fn oid(column: &ColumnShape) -> u32 {
     }
 }
 
-fn type_of(column: &ColumnShape) -> ColumnType {
+fn type_of(column: &ColumnDefinition) -> ColumnType {
     let oid = oid(column);
     match TYPES
         .iter()
@@ -150,7 +150,7 @@ fn type_of(column: &ColumnShape) -> ColumnType {
     }
 }
 
-fn json(column: &ColumnShape, value: &[u8], is_binary: bool) -> Option<Json> {
+fn json(column: &ColumnDefinition, value: &[u8], is_binary: bool) -> Option<Json> {
     if is_binary {
         of_binary(type_of(column), oid(column), value)
     } else {

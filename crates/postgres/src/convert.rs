@@ -6,7 +6,7 @@
 use std::borrow::Cow;
 
 use driftless_core::convert::{
-    ConversionResult, ItemBodyEditor, ItemCodec, RowConverter, same_item,
+    ItemBodyEditor, ItemCodec, RowConversionResult, RowConverter, same_item,
 };
 use driftless_core::error::Result;
 use driftless_core::model::{BackendItem, RowChange, UnixMicros};
@@ -14,10 +14,10 @@ use driftless_core::model::{BackendItem, RowChange, UnixMicros};
 use crate::body;
 use crate::kv_row::{self, KvColumnIndexes};
 use crate::raw::sequences;
-use crate::table_shape::TableShapeCache;
+use crate::table_shape::TableDefinitionCache;
 
 pub(crate) struct PostgresItemCodec {
-    shapes: TableShapeCache,
+    shapes: TableDefinitionCache,
     /// The column order of Teleport's `kv`, used to encode items that come from another backend.
     teleport_kv: KvColumnIndexes,
 }
@@ -25,7 +25,7 @@ pub(crate) struct PostgresItemCodec {
 impl PostgresItemCodec {
     pub(crate) fn new() -> Result<Self> {
         Ok(Self {
-            shapes: TableShapeCache::default(),
+            shapes: TableDefinitionCache::default(),
             teleport_kv: KvColumnIndexes::of(&kv_row::shape("public"))?,
         })
     }
@@ -105,7 +105,7 @@ impl ItemBodyEditor for PostgresItemCodec {
 }
 
 pub(crate) fn fill(
-    shapes: &TableShapeCache,
+    shapes: &TableDefinitionCache,
     older: RowChange<'_>,
     patch: RowChange<'_>,
     out: &mut Vec<u8>,
@@ -118,7 +118,7 @@ pub(crate) fn fill(
 /// The converter of the raw layout: copies the rows of any PostgreSQL table unchanged. No row expires.
 #[derive(Default)]
 pub(crate) struct RawPostgresConverter {
-    shapes: TableShapeCache,
+    shapes: TableDefinitionCache,
 }
 
 impl RowConverter for RawPostgresConverter {
@@ -127,8 +127,8 @@ impl RowConverter for RawPostgresConverter {
         _: RowChange<'_>,
         _: UnixMicros,
         _: &mut Vec<u8>,
-    ) -> Result<ConversionResult> {
-        Ok(ConversionResult::AsIs)
+    ) -> Result<RowConversionResult> {
+        Ok(RowConversionResult::AsIs)
     }
 
     fn fill(&self, older: RowChange<'_>, patch: RowChange<'_>, out: &mut Vec<u8>) -> Result<bool> {

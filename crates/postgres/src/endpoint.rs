@@ -3,29 +3,29 @@
 use std::sync::Arc;
 
 use driftless_core::endpoint::{
-    BackendInspector, DatabaseAdmin, FreshLogin, PipelineOptions, PipelineSide,
-    ReplicationSlotAdmin, SchemaAlignment, SideSummary, SinkEndpoint, SourceEndpoint, settings_of,
+    BackendInspector, DatabaseAdmin, EndpointSummary, NewConnectionProbe, PipelineOptions,
+    PipelineSide, ReplicationSlotAdmin, SchemaSyncScope, SinkEndpoint, SourceEndpoint, settings_of,
 };
 use driftless_core::error::{Error, ErrorKind, Result};
 use driftless_core::model::{
-    CheckFinding, Checkpoint, DataLayout, FindingSeverity, SourceTable, UncomparedData,
+    CheckFinding, Checkpoint, DataLayout, FindingSeverity, SourceTable, UnverifiedData,
 };
 use driftless_core::source::BoxedFuture;
 use driftless_core::store::RowStore;
 
-use crate::admin::switchover::ServerWatch;
-use crate::catalog::{CatalogPurpose, TableScope};
-use crate::connect::conninfo::{ConnInfo, Host};
+use crate::admin::switchover::ServerSwitchoverWatcher;
+use crate::catalog::{CatalogReadPurpose, ReplicatedTableScope};
+use crate::connect::conninfo::{Host, PostgresConnectionInfo};
 use crate::destination::DestinationDatabase;
 use crate::raw::schema::{self, SchemaSync};
-use crate::raw::schema_follower::SchemaFollower;
+use crate::raw::schema_follower::SchemaCopyingDestination;
 use crate::raw::{align_schema, schema_objects, uncompared_data};
 use crate::scratch::ScratchDatabases;
 use crate::sql_name::quoted;
-use crate::store::PgStore;
-use crate::table_shape::TableShape;
+use crate::store::PostgresStore;
+use crate::table_shape::TableDefinition;
 use crate::{
-    self as postgres, PgSink, PostgresOptions, PostgresSource, SessionSettings, admin, audit,
+    self as postgres, PostgresOptions, PostgresSink, PostgresSource, SessionSettings, admin, audit,
     check, ledger,
 };
 
@@ -80,15 +80,18 @@ pub(crate) fn sink(
     pipeline: &PipelineOptions<'_>,
 ) -> Result<SinkEndpoint> {
     let (place, server) = open(settings, pipeline, PipelineSide::Sink)?;
-    let schema = match (&server.raw_source, TableScope::of(&server.options)?) {
-        (Some(source), TableScope::Raw(patterns)) if !server.options.is_audit => Some(
+    let schema = match (
+        &server.raw_source,
+        ReplicatedTableScope::of(&server.options)?,
+    ) {
+        (Some(source), ReplicatedTableScope::Raw(patterns)) if !server.options.is_audit => Some(
             SchemaSync::new(source.clone(), server.endpoint.clone(), patterns),
         ),
         _ => None,
     };
     let destination = DestinationDatabase::new(&server.options)?;
-    let follower = Arc::new(SchemaFollower::new(destination, schema));
-    let sink = Arc::new(PgSink::of(Arc::clone(&follower)));
+    let follower = Arc::new(SchemaCopyingDestination::new(destination, schema));
+    let sink = Arc::new(PostgresSink::of(Arc::clone(&follower)));
     let [store, followed] = server.stores()?;
     Ok(SinkEndpoint {
         followed: Arc::new(followed),
@@ -97,7 +100,7 @@ pub(crate) fn sink(
             options: server.options.clone(),
             follower,
         })),
-        control: Some(Arc::<PgSink>::clone(&sink)),
+        control: Some(Arc::<PostgresSink>::clone(&sink)),
         scratch: Some(Arc::new(ScratchDatabases(server.options.clone()))),
         ..SinkEndpoint::new(place, sink, Arc::new(store))
     })
@@ -132,7 +135,7 @@ fn open(
             options,
             side,
             raw_source,
-            watch: ServerWatch::new(),
+            watch: ServerSwitchoverWatcher::new(),
         }),
     ))
 }
@@ -144,15 +147,17 @@ fn store(
     raw_source: Option<&postgres::PostgresConnector>,
     options: &PostgresOptions,
     side: PipelineSide,
-) -> Result<PgStore> {
-    let scope = TableScope::of(options)?;
+) -> Result<PostgresStore> {
+    let scope = ReplicatedTableScope::of(options)?;
     Ok(match (side, raw_source) {
-        (PipelineSide::Source, _) => PgStore::source(endpoint, scope, CatalogPurpose::Scan),
-        (PipelineSide::Sink, Some(source)) => PgStore::raw_sink(endpoint, source, scope),
-        (PipelineSide::Sink, None) if options.is_audit => {
-            PgStore::copy_of(endpoint, &[audit::shape().table()])?
+        (PipelineSide::Source, _) => {
+            PostgresStore::source(endpoint, scope, CatalogReadPurpose::Scan)
         }
-        (PipelineSide::Sink, None) => PgStore::teleport_sink(endpoint),
+        (PipelineSide::Sink, Some(source)) => PostgresStore::raw_sink(endpoint, source, scope),
+        (PipelineSide::Sink, None) if options.is_audit => {
+            PostgresStore::copy_of(endpoint, &[audit::shape().table()])?
+        }
+        (PipelineSide::Sink, None) => PostgresStore::teleport_sink(endpoint),
     })
 }
 
@@ -163,11 +168,11 @@ struct PostgresInspector {
     side: PipelineSide,
     /// The source database, if this side is a destination in the raw layout. Otherwise `None`.
     raw_source: Option<postgres::PostgresConnector>,
-    watch: ServerWatch,
+    watch: ServerSwitchoverWatcher,
 }
 
 impl BackendInspector for PostgresInspector {
-    fn log_in(&self) -> BoxedFuture<'_, FreshLogin> {
+    fn log_in(&self) -> BoxedFuture<'_, NewConnectionProbe> {
         let source = (self.side == PipelineSide::Source).then_some(&self.options);
         Box::pin(self.watch.log_in(&self.endpoint, source))
     }
@@ -237,9 +242,10 @@ impl BackendInspector for PostgresInspector {
         })
     }
 
-    fn unseen(&self, count: bool) -> BoxedFuture<'_, Vec<UncomparedData>> {
+    fn unseen(&self, count: bool) -> BoxedFuture<'_, Vec<UnverifiedData>> {
         Box::pin(async move {
-            let TableScope::Raw(patterns) = TableScope::of(&self.options)? else {
+            let ReplicatedTableScope::Raw(patterns) = ReplicatedTableScope::of(&self.options)?
+            else {
                 return Ok(Vec::new());
             };
             let own = self.endpoint.session(&SessionSettings::READ).await?;
@@ -253,7 +259,7 @@ impl BackendInspector for PostgresInspector {
                     uncompared_data::of_destination(
                         &source,
                         &own,
-                        &TableScope::Raw(patterns),
+                        &ReplicatedTableScope::Raw(patterns),
                         count,
                     )
                     .await
@@ -262,7 +268,7 @@ impl BackendInspector for PostgresInspector {
         })
     }
 
-    fn facts<'a>(&'a self, tables: &'a [Arc<SourceTable>]) -> BoxedFuture<'a, SideSummary> {
+    fn facts<'a>(&'a self, tables: &'a [Arc<SourceTable>]) -> BoxedFuture<'a, EndpointSummary> {
         Box::pin(async {
             let client = self.endpoint.borrow().await?;
             let (clock, encoding) = admin::side_summary::clock_and_encoding(&client).await?;
@@ -274,13 +280,14 @@ impl BackendInspector for PostgresInspector {
                 || (self.side == PipelineSide::Sink && self.raw_source.is_none())
             {
                 client.give_back();
-                return Ok(SideSummary {
+                return Ok(EndpointSummary {
                     clock_ahead,
-                    ..SideSummary::default()
+                    ..EndpointSummary::default()
                 });
             }
-            let name =
-                |table: &Arc<SourceTable>| TableShape::of(table).map(|shape| shape.table_name());
+            let name = |table: &Arc<SourceTable>| {
+                TableDefinition::of(table).map(|shape| shape.table_name())
+            };
             let tables = tables
                 .iter()
                 .filter(|table| !table.is_pseudo())
@@ -288,7 +295,7 @@ impl BackendInspector for PostgresInspector {
                 .collect::<Result<Vec<_>>>()?;
             let objects = schema_objects::objects(&client, &tables).await?;
             client.give_back();
-            Ok(SideSummary {
+            Ok(EndpointSummary {
                 clock_ahead,
                 encoding: Some(encoding),
                 objects,
@@ -329,7 +336,7 @@ impl ReplicationSlotAdmin for PostgresInspector {
 
 struct SinkDatabase {
     options: PostgresOptions,
-    follower: Arc<SchemaFollower>,
+    follower: Arc<SchemaCopyingDestination>,
 }
 
 impl DatabaseAdmin for SinkDatabase {
@@ -352,7 +359,7 @@ impl DatabaseAdmin for SinkDatabase {
     }
 
     fn store_of(&self, tables: &[Arc<SourceTable>]) -> Result<Arc<dyn RowStore>> {
-        Ok(Arc::new(PgStore::copy_of(
+        Ok(Arc::new(PostgresStore::copy_of(
             &self.follower.destination.endpoint,
             tables,
         )?))
@@ -369,14 +376,15 @@ impl DatabaseAdmin for SinkDatabase {
     fn align<'a>(
         &'a self,
         tables: &'a [Arc<SourceTable>],
-        how: SchemaAlignment,
+        how: SchemaSyncScope,
     ) -> BoxedFuture<'a, Vec<CheckFinding>> {
         Box::pin(align_schema::align(&self.follower, tables, how))
     }
 
     fn refresh_views(&self) -> BoxedFuture<'_, Vec<CheckFinding>> {
         Box::pin(async {
-            let TableScope::Raw(patterns) = TableScope::of(&self.options)? else {
+            let ReplicatedTableScope::Raw(patterns) = ReplicatedTableScope::of(&self.options)?
+            else {
                 return Ok(Vec::new());
             };
             schema::refresh_views(
@@ -395,7 +403,7 @@ impl DatabaseAdmin for SinkDatabase {
 
 impl PostgresInspector {
     /// Returns a store of all selected tables, and one of the published tables.
-    fn stores(&self) -> Result<[PgStore; 2]> {
+    fn stores(&self) -> Result<[PostgresStore; 2]> {
         let store = || {
             store(
                 &self.endpoint,
@@ -501,7 +509,7 @@ fn parse_endpoint(
     endpoint.map_err(|error| error.about(format!("`conn_string` of `{side}`")))
 }
 
-fn describe(info: &ConnInfo) -> String {
+fn describe(info: &PostgresConnectionInfo) -> String {
     let host = info
         .targets
         .first()

@@ -28,7 +28,7 @@
 //! | `n` | the table's name, and the `attnum` of each column of its key, separated by dots |
 //! | `c` | columns by `attnum`, separated by commas: name and type, `+` if the catalog holds its value for older rows |
 //! | `h` | object id of the table or its first partition, number of its file, object id of its TOAST table |
-//! | `l` | [`TableShape::partitions`], each followed by a comma, or `,` for none |
+//! | `l` | [`TableDefinition::partitions`], each followed by a comma, or `,` for none |
 //! | `a` | the last transaction that altered a column |
 //! | `e` | its enums and composite types, separated by commas: `<type>=` and their parts in order, separated by dots |
 
@@ -36,10 +36,10 @@ use std::collections::BTreeSet;
 
 use sha2::{Digest as _, Sha256};
 
-use crate::table_shape::{TableShape, UserType, UserTypeKind};
+use crate::table_shape::{TableDefinition, UserType, UserTypeKind};
 
 /// Returns the fingerprint of a table. `shape` must have just been read from the table's server.
-pub(crate) fn of(shape: &TableShape) -> String {
+pub(crate) fn of(shape: &TableDefinition) -> String {
     let mut columns: Vec<String> = Vec::new();
     for column in &shape.columns {
         let attnum = usize::try_from(column.number).unwrap_or_default();
@@ -95,11 +95,11 @@ pub(crate) fn of(shape: &TableShape) -> String {
 }
 
 /// Returns a digest of what creates the table again; `None` if it has no script. Rewrites do not change it.
-pub(crate) fn definition(shape: &TableShape) -> Option<String> {
+pub(crate) fn definition(shape: &TableDefinition) -> Option<String> {
     if shape.script.table.is_empty() {
         return None;
     }
-    let TableShape {
+    let TableDefinition {
         script,
         constraints,
         indexes,
@@ -260,35 +260,35 @@ fn has_renamed_label(before: &str, now: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::table_shape::ColumnShape;
+    use crate::table_shape::ColumnDefinition;
 
     /// Builds a table of text columns, each with its `attnum` and the transaction that altered it.
-    fn table(columns: &[(&str, i16, u32)]) -> TableShape {
+    fn table(columns: &[(&str, i16, u32)]) -> TableDefinition {
         let column = |&(name, number, altered): &(&str, i16, u32)| {
             let older = name.ends_with('+').then(|| "5".to_owned());
-            ColumnShape {
+            ColumnDefinition {
                 name: name.trim_end_matches('+').into(),
                 number,
                 altered,
                 older,
-                ..ColumnShape::default()
+                ..ColumnDefinition::default()
             }
         };
-        TableShape {
+        TableDefinition {
             published: "1.2.3".into(),
             columns: columns.iter().map(column).collect(),
             heap: [10, 11, 12],
-            ..TableShape::default()
+            ..TableDefinition::default()
         }
     }
 
-    fn with_heap(shape: TableShape, heap: [u32; 3]) -> TableShape {
-        TableShape { heap, ..shape }
+    fn with_heap(shape: TableDefinition, heap: [u32; 3]) -> TableDefinition {
+        TableDefinition { heap, ..shape }
     }
 
-    fn with_labels(labels: &[&str]) -> TableShape {
+    fn with_labels(labels: &[&str]) -> TableDefinition {
         let kind = UserTypeKind::Enum(labels.iter().map(|label| (*label).to_owned()).collect());
-        TableShape {
+        TableDefinition {
             types: vec![UserType {
                 name: "mood".into(),
                 kind,
@@ -310,7 +310,7 @@ mod tests {
             (
                 "removed from the publication and added again",
                 plain(),
-                TableShape {
+                TableDefinition {
                     published: "1.2.4".into(),
                     ..plain()
                 },
@@ -338,7 +338,7 @@ mod tests {
             (
                 "another name",
                 plain(),
-                TableShape {
+                TableDefinition {
                     name: "u".into(),
                     ..plain()
                 },
@@ -347,7 +347,7 @@ mod tests {
             (
                 "another key",
                 plain(),
-                TableShape {
+                TableDefinition {
                     key: vec![1],
                     ..plain()
                 },

@@ -3,7 +3,7 @@
 use driftless_core::error::{Error, Result};
 use driftless_core::yaml::variable_expansion::ExpandedText;
 
-use crate::connect::{ConnInfo, dsn_parser};
+use crate::connect::{PostgresConnectionInfo, dsn_parser};
 pub use crate::stream::fuzzing::pgoutput;
 
 /// Reads the input as a connection string, and as the password that a `${…}` puts into one.
@@ -36,9 +36,9 @@ pub fn connection_string(input: &[u8]) -> Result<()> {
     Ok(())
 }
 
-fn parse(text: &str) -> Result<ConnInfo> {
+fn parse(text: &str) -> Result<PostgresConnectionInfo> {
     let environment = |name: &str| (name == "USER").then(|| "user".to_owned());
-    ConnInfo::parse(text, &environment, &|_| Ok(Vec::new()))
+    PostgresConnectionInfo::parse(text, &environment, &|_| Ok(Vec::new()))
 }
 
 /// A password must be read as it is, whatever syntax it holds.

@@ -18,7 +18,9 @@ use uuid::Uuid;
 
 use crate::body::{self, ColumnValue, ColumnValueIter};
 use crate::sql_name::qualified;
-use crate::table_shape::{ColumnShape, IndexShape, ReplicaIdentity, TableConstraint, TableShape};
+use crate::table_shape::{
+    ColumnDefinition, IndexDefinition, ReplicaIdentity, TableConstraint, TableDefinition,
+};
 use crate::wire::frames::EPOCH_MICROS;
 
 /// Namespace of the UUIDs that replace revisions in another form, such as etcd's numbers.
@@ -42,7 +44,7 @@ pub struct KvColumnIndexes {
 }
 
 /// Returns the definition of table `kv` as Teleport creates it in schema version 2.
-pub fn shape(schema: &str) -> TableShape {
+pub fn shape(schema: &str) -> TableDefinition {
     let columns = [
         ("key", BYTEA, "bytea", "byteaout", true),
         ("value", BYTEA, "bytea", "byteaout", true),
@@ -59,12 +61,12 @@ pub fn shape(schema: &str) -> TableShape {
         (1..)
             .zip(columns)
             .map(
-                |(number, (name, type_oid, type_name, output, not_null))| ColumnShape {
+                |(number, (name, type_oid, type_name, output, not_null))| ColumnDefinition {
                     not_null,
-                    ..ColumnShape::built_in(number, name, type_oid, type_name, output)
+                    ..ColumnDefinition::built_in(number, name, type_oid, type_name, output)
                 },
             );
-    TableShape {
+    TableDefinition {
         schema: schema.into(),
         name: "kv".into(),
         binary: true,
@@ -79,7 +81,7 @@ pub fn shape(schema: &str) -> TableShape {
             kind: 'p',
             definition: "PRIMARY KEY (key)".into(),
         }],
-        indexes: vec![IndexShape {
+        indexes: vec![IndexDefinition {
             name: "kv_expires_idx".into(),
             unique: false,
             definition: format!(
@@ -87,7 +89,7 @@ pub fn shape(schema: &str) -> TableShape {
                 qualified(schema, "kv")
             ),
         }],
-        ..TableShape::default()
+        ..TableDefinition::default()
     }
 }
 
@@ -96,7 +98,7 @@ impl KvColumnIndexes {
     ///
     /// # Errors
     /// Config if the table is not Teleport's: a column is missing or has another type, or there are more columns.
-    pub fn of(shape: &TableShape) -> Result<Self> {
+    pub fn of(shape: &TableDefinition) -> Result<Self> {
         let find = |name: &str, oid: u32| {
             let index = shape
                 .columns
@@ -256,7 +258,7 @@ impl KvColumnIndexes {
 }
 
 /// Returns the error for a table that differs from Teleport's `kv`.
-pub(crate) fn not_teleports(shape: &TableShape, why: &str) -> Error {
+pub(crate) fn not_teleports(shape: &TableDefinition, why: &str) -> Error {
     Error::config(format!(
         "cannot read table {:?} as a Teleport backend of schema version 2: {why}; for other tables use layout: raw",
         shape.full_name()

@@ -205,7 +205,7 @@ pub(crate) async fn delete_lanes(
         .await
 }
 
-/// Reads the control record: see [`driftless_core::control_record::ControlStore::load`].
+/// Reads the control record: see [`driftless_core::control_record::ControlRecordStore::load`].
 pub(crate) async fn load_control(client: &Client) -> Result<Option<String>> {
     let broken = |error| translate(&error, "read the control record");
     // A query of a missing table would put an error into the server's log every few seconds.

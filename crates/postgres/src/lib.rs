@@ -53,12 +53,12 @@ mod writer;
 
 use std::sync::Arc;
 
-pub use connect::{PostgresConnector, ReplicationConn};
+pub use connect::{PostgresConnector, ReplicationConnection};
 use driftless_core::endpoint::BackendRegistration;
 use driftless_core::model::BackendName;
 pub use options::{AuthMode, PostgresOptions};
 pub use session::SessionSettings;
-pub use sink::PgSink;
+pub use sink::PostgresSink;
 pub use source::PostgresSource;
 pub use sql_name::TableName;
 

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use driftless_core::backoff::RetryBackoff;
-use driftless_core::endpoint::{SCRATCH_PREFIX, ScratchSpace, ScratchStore};
+use driftless_core::endpoint::{SCRATCH_PREFIX, ScratchStore, ScratchStoreFactory};
 use driftless_core::error::{Error, Result};
 use driftless_core::model::DataLayout;
 use driftless_core::source::BoxedFuture;
@@ -76,7 +76,7 @@ impl ScratchDatabases {
     }
 }
 
-impl ScratchSpace for ScratchDatabases {
+impl ScratchStoreFactory for ScratchDatabases {
     fn create<'a>(
         &'a self,
         name: &'a str,

@@ -5,14 +5,14 @@ use std::sync::Arc;
 use driftless_core::convert::columns::ColumnReader;
 use driftless_core::endpoint::{
     BackendRegistration, EndpointSettings, PipelineOptions, PipelineSide, SinkEndpoint,
-    SourceEndpoint, SourceTraits, settings_of,
+    SourceCharacteristics, SourceEndpoint, settings_of,
 };
 use driftless_core::error::Result;
 use driftless_core::model::{DataLayout, DatasetKind, EventRetention};
 use driftless_core::yaml::ConfigSection;
 use serde_json::Value;
 
-use crate::columns::PgColumns;
+use crate::columns::PostgresColumnReader;
 use crate::connect::dsn_parser;
 use crate::{AuthMode, PostgresOptions, audit, endpoint};
 
@@ -111,7 +111,7 @@ impl EndpointSettings for PostgresOptions {
     }
 
     fn columns(&self) -> Option<Arc<dyn ColumnReader>> {
-        Some(Arc::new(PgColumns::default()))
+        Some(Arc::new(PostgresColumnReader::default()))
     }
 
     fn equals(&self, other: &dyn EndpointSettings) -> bool {
@@ -132,7 +132,7 @@ impl EndpointSettings for PostgresOptions {
     /// A PostgreSQL source needs a single lane, because `TRUNCATE` changes all rows at once. Also, an update may change
     /// a row's key and omit its large values. The sink then reads these values from the row with the old key, which
     /// could belong to another lane.
-    fn traits(&self) -> SourceTraits {
+    fn traits(&self) -> SourceCharacteristics {
         let one_lane =
             Some("must be 1 for a PostgreSQL source, because TRUNCATE changes all rows at once");
         let extent = self
@@ -140,10 +140,10 @@ impl EndpointSettings for PostgresOptions {
             .iter()
             .map(|table| format!("table {table:?}"))
             .collect();
-        SourceTraits {
+        SourceCharacteristics {
             one_lane,
             extent,
-            ..SourceTraits::default()
+            ..SourceCharacteristics::default()
         }
     }
 

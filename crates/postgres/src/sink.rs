@@ -15,7 +15,7 @@ pub mod teleport_tables;
 
 use std::sync::Arc;
 
-use driftless_core::control_record::ControlStore;
+use driftless_core::control_record::ControlRecordStore;
 use driftless_core::error::Result;
 use driftless_core::model::{
     CheckFinding, LaneClaim, LaneRecord, PipelineId, PipelineRecord, SourceTable,
@@ -27,8 +27,8 @@ use driftless_core::store::RowStore;
 use self::table_survey::UpcomingRowOrigin;
 use crate::destination::session::refuse_standby;
 use crate::destination::{DestinationDatabase, locks};
-use crate::raw::schema_follower::SchemaFollower;
-use crate::writer::{PgWriter, commits_in_flight};
+use crate::raw::schema_follower::SchemaCopyingDestination;
+use crate::writer::{PostgresWriter, commits_in_flight};
 use crate::{PostgresOptions, ledger};
 
 /// LIMIT: changes in one commit. Each change needs some memory that [`BYTES`] does not count.
@@ -42,23 +42,26 @@ const BYTES: usize = 12 << 20;
 const MEMORY_SHARE: usize = 8;
 
 /// A PostgreSQL database that receives a pipeline.
-pub struct PgSink {
+pub struct PostgresSink {
     destination: Arc<DestinationDatabase>,
-    follower: Arc<SchemaFollower>,
+    follower: Arc<SchemaCopyingDestination>,
     keepalives: keepalive::KeepaliveSession,
 }
 
-impl PgSink {
+impl PostgresSink {
     /// Creates a sink for the database that `options` name. Connects only when a method needs the server.
     ///
     /// # Errors
     /// Config if the connection string cannot be read.
     pub fn new(options: &PostgresOptions) -> Result<Self> {
         let destination = DestinationDatabase::new(options)?;
-        Ok(Self::of(Arc::new(SchemaFollower::new(destination, None))))
+        Ok(Self::of(Arc::new(SchemaCopyingDestination::new(
+            destination,
+            None,
+        ))))
     }
 
-    pub(crate) fn of(follower: Arc<SchemaFollower>) -> Self {
+    pub(crate) fn of(follower: Arc<SchemaCopyingDestination>) -> Self {
         Self {
             destination: Arc::clone(&follower.destination),
             follower,
@@ -76,7 +79,7 @@ impl PgSink {
     }
 }
 
-impl Sink for PgSink {
+impl Sink for PostgresSink {
     fn limits(&self) -> CommitLimits {
         let bytes = (self.destination.memory / MEMORY_SHARE).clamp(64 << 10, BYTES);
         CommitLimits {
@@ -110,7 +113,7 @@ impl Sink for PgSink {
                 let (record, lane) = claim::claim(&self.follower, claim).await?;
                 Ok((
                     record,
-                    Box::new(PgWriter::start(lane)) as Box<dyn SinkWriter>,
+                    Box::new(PostgresWriter::start(lane)) as Box<dyn SinkWriter>,
                 ))
             },
         )
@@ -177,7 +180,7 @@ impl Sink for PgSink {
     }
 }
 
-impl ControlStore for PgSink {
+impl ControlRecordStore for PostgresSink {
     fn load(&self) -> BoxedFuture<'_, Option<String>> {
         self.watched("the destination's records", async move {
             let client = self.destination.endpoint.borrow().await?;

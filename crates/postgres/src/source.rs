@@ -14,12 +14,12 @@ use driftless_core::source::{BoxedFuture, ChangeObserver, ChangeStream, Source};
 use parking_lot::Mutex;
 use tokio_postgres::Client;
 
-use crate::admin::head::{self, HeadTracker, ServerIdentity};
+use crate::admin::head::{self, ServerIdentity, WalHeadTracker};
 use crate::admin::server_settings::{ServerSettings, require_decoding, waits_for};
 use crate::admin::{publication, resume_check, slot, snapshot_position};
-use crate::catalog::{self, CatalogPurpose, TableScope};
-use crate::connect::feed_connections::{FeedConnections, SpareConnections};
-use crate::connect::{PostgresConnector, ReplicationConn};
+use crate::catalog::{self, CatalogReadPurpose, ReplicatedTableScope};
+use crate::connect::feed_connections::{ChangeFeedConnections, PreopenedConnections};
+use crate::connect::{PostgresConnector, ReplicationConnection};
 use crate::errors::translate;
 use crate::options::PostgresOptions;
 use crate::raw::schema::table_scripts::TableScriptCache;
@@ -28,9 +28,9 @@ use crate::sql_name::TableName;
 use crate::stream::catalog_reader::StreamCatalogReader;
 use crate::stream::receiver::{self, ReplicationParameters};
 use crate::stream::slot_monitor::SlotMonitor;
-use crate::stream::spectator::PostgresSpectator;
+use crate::stream::spectator::PostgresChangeObserver;
 use crate::stream::table_changes::{self, TableStates};
-use crate::stream::tail::PostgresTail;
+use crate::stream::tail::PostgresChangeStream;
 use crate::wire::Lsn;
 
 /// LIMIT: how long to wait until the previous replication connection is closed. That normally takes a second at most.
@@ -52,13 +52,13 @@ pub struct PostgresSource {
     feed: PostgresConnector,
     /// The session that reads the source's head (its newest log position) once a second. A source that is followed
     /// keeps it, and so goes on while the server takes no new connections.
-    head: tokio::sync::Mutex<(Option<PooledSession>, HeadTracker)>,
+    head: tokio::sync::Mutex<(Option<PooledSession>, WalHeadTracker)>,
     /// The server's identity, as the last connection reported it.
     identity: Mutex<Option<ServerIdentity>>,
     /// Streams that begin before this position do not use the option `streaming`, see [`PostgresSource::may_stream`].
     whole_until: Mutex<Lsn>,
     watch: SlotMonitor,
-    spare: SpareConnections,
+    spare: PreopenedConnections,
     pub(crate) scripts: Option<Arc<TableScriptCache>>,
 }
 
@@ -75,17 +75,17 @@ impl PostgresSource {
                 .records_schema
                 .then(|| Arc::new(TableScriptCache::new(endpoint.clone()))),
             endpoint,
-            watch: SlotMonitor::new(options, TableScope::of(options)?, feed.clone()),
+            watch: SlotMonitor::new(options, ReplicatedTableScope::of(options)?, feed.clone()),
             feed,
             options: options.clone(),
             head: tokio::sync::Mutex::default(),
             identity: Mutex::default(),
             whole_until: Mutex::default(),
-            spare: SpareConnections::default(),
+            spare: PreopenedConnections::default(),
         })
     }
 
-    async fn identify(&self, conn: &mut ReplicationConn) -> Result<ServerIdentity> {
+    async fn identify(&self, conn: &mut ReplicationConnection) -> Result<ServerIdentity> {
         let identity = head::identify(conn).await?;
         *self.identity.lock() = Some(identity.clone());
         Ok(identity)
@@ -125,11 +125,11 @@ impl PostgresSource {
 
     async fn make_snapshot_position(&self, again: bool) -> Result<Checkpoint> {
         let client = self.endpoint.borrow().await?;
-        let scope = TableScope::of(&self.options)?;
+        let scope = ReplicatedTableScope::of(&self.options)?;
         let found = self
             .withdrawing_keyless(
                 &client,
-                catalog::find(&client, &scope, CatalogPurpose::Tail),
+                catalog::find(&client, &scope, CatalogReadPurpose::Tail),
             )
             .await?;
         let mut tables: TableStates = if again && self.options.layout == DataLayout::Raw {
@@ -166,14 +166,14 @@ impl PostgresSource {
         Ok(checkpoint)
     }
 
-    async fn open(&self, from: &Checkpoint, pool: &BatchPool) -> Result<PostgresTail> {
+    async fn open(&self, from: &Checkpoint, pool: &BatchPool) -> Result<PostgresChangeStream> {
         if let Some(last) = self.watch.link() {
             // If that connection does not close in time, the slot is still in use, and the check below reports that.
             drop(tokio::time::timeout(LAST_STREAM, last.closed()).await);
         }
         let name = self.options.slot();
-        let scope = TableScope::of(&self.options)?;
-        let FeedConnections {
+        let scope = ReplicatedTableScope::of(&self.options)?;
+        let ChangeFeedConnections {
             client,
             replication: mut conn,
             ..
@@ -181,7 +181,7 @@ impl PostgresSource {
         let catalog = async {
             let reading = async {
                 let (found, facts) = tokio::join!(
-                    catalog::find(&client, &scope, CatalogPurpose::Tail),
+                    catalog::find(&client, &scope, CatalogReadPurpose::Tail),
                     ServerSettings::read(&client, &name)
                 );
                 Ok((found?, facts?))
@@ -222,7 +222,7 @@ impl PostgresSource {
         if was_standby {
             refuse_promoted(&client).await?;
         }
-        let server = resume_check::ServerResumeState {
+        let server = resume_check::ServerStateAtResume {
             identity: &identity,
             flushed,
             ancestors: &ancestors,
@@ -252,11 +252,11 @@ impl PostgresSource {
             timeout: Duration::from_millis(facts.number("wal_sender_timeout").unsigned_abs()),
             max_frame: (self.options.memory / CHANGE_SHARE).clamp(FRAME.0, FRAME.1),
         };
-        let ReplicationConn { stream, buf, .. } = conn;
+        let ReplicationConnection { stream, buf, .. } = conn;
         let link = receiver::start(stream, &buf, plan).await?;
         self.watch.tail_opened(&link);
         let partition = identity.partition(&name);
-        if scope == TableScope::Teleport && tables.is_empty() {
+        if scope == ReplicatedTableScope::Teleport && tables.is_empty() {
             return Err(Error::bug(
                 "cannot follow PostgreSQL: the catalog shows no Teleport table",
             ));
@@ -274,7 +274,7 @@ impl PostgresSource {
         let state_dir = self.options.state_dir.clone();
         let sequences_every = (self.options.layout == DataLayout::Raw)
             .then_some(self.options.timing.periods.sequences);
-        PostgresTail::new(
+        PostgresChangeStream::new(
             link,
             partition,
             from,
@@ -369,7 +369,7 @@ impl Source for PostgresSource {
 
     fn spectate(&self) -> BoxedFuture<'_, Box<dyn ChangeObserver>> {
         Box::pin(async {
-            let opening = PostgresSpectator::open(&self.options, &self.endpoint, &self.feed);
+            let opening = PostgresChangeObserver::open(&self.options, &self.endpoint, &self.feed);
             Ok(Box::new(Box::pin(opening).await?) as Box<dyn ChangeObserver>)
         })
     }
@@ -377,7 +377,7 @@ impl Source for PostgresSource {
     fn connect_ahead(&self) {
         let feed = self.feed.clone();
         self.spare
-            .provide(async move { FeedConnections::open(&feed).await });
+            .provide(async move { ChangeFeedConnections::open(&feed).await });
     }
 
     fn unfollowed(&self) -> Vec<String> {

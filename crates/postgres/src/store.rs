@@ -26,7 +26,7 @@ use std::fmt::Display;
 use std::sync::Arc;
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{ChangeBatch, ChangeOp, Position, PositionStepping, SourceTable};
+use driftless_core::model::{ChangeBatch, ChangeOp, Position, PositionDerivation, SourceTable};
 use driftless_core::source::BoxedFuture;
 use driftless_core::store::{RowStore, ScanRange, TableFingerprint};
 use futures_util::TryStreamExt;
@@ -36,18 +36,18 @@ use tokio_postgres::{Row, RowStream};
 
 use self::open_transactions::wait_for_open_transactions;
 use self::range_split::RangeBounds;
-use self::read_plan::{RowBuffers, TableReadPlan, field};
+use self::read_plan::{ReusableRowBuffers, TableReadPlan, field};
 use self::read_sessions::{SnapshotSession, SnapshotSessions};
 use self::readable_tables::missing;
-use self::reader_cache::{MAX_READERS, ReaderCache};
+use self::reader_cache::{MAX_READERS, RangeReaderCache};
 use self::sorted_keys::SortedKeyRun;
-use crate::catalog::{self, CatalogPurpose, TableScope, UnsupportedTable};
+use crate::catalog::{self, CatalogReadPurpose, ReplicatedTableScope, UnsupportedTable};
 use crate::connect::PostgresConnector;
 use crate::errors::translate;
 use crate::raw::schema::table_scripts::TableScriptCache;
 use crate::raw::sequences;
-use crate::session::{SessionSettings, SnapshotName, TypedQueries as _};
-use crate::table_shape::TableShape;
+use crate::session::{ExportedSnapshotName, SessionSettings, TypedQueries as _};
+use crate::table_shape::TableDefinition;
 use crate::{PostgresSource, fingerprint};
 
 /// LIMIT: a store's sessions in use: one for each open statement, and two for everything else. Each [`SortedKeyRun`] opens
@@ -66,20 +66,20 @@ const SMALLEST_RANGE: u64 = 2 << 20;
 #[derive(Clone)]
 enum StoreTableScope {
     /// The tables of a source.
-    Source(TableScope, CatalogPurpose),
+    Source(ReplicatedTableScope, CatalogReadPurpose),
     /// Teleport's table in a sink, if it exists.
     TeleportSink,
     /// A sink's copies of the source's tables. Tables that the sink lacks are left out.
     RawSink {
         source: PostgresConnector,
-        scope: TableScope,
+        scope: ReplicatedTableScope,
     },
     /// A sink's copies of these tables. The definitions were recorded earlier, so the source is not needed.
-    Copy(Vec<TableShape>),
+    Copy(Vec<TableDefinition>),
 }
 
 /// Reads the current rows of PostgreSQL tables.
-pub struct PgStore {
+pub struct PostgresStore {
     sessions: SnapshotSessions,
     view: StoreTableScope,
     /// If set, the store reads only tables of this publication.
@@ -89,9 +89,9 @@ pub struct PgStore {
     left_out: Mutex<Vec<UnsupportedTable>>,
     plans: Mutex<HashMap<String, Arc<TableReadPlan>>>,
     /// Open statements, by range. Only used if the store reads in a snapshot.
-    streams: ReaderCache<OpenRowStream>,
+    streams: RangeReaderCache<OpenRowStream>,
     /// Sorted keys for the next pages, by range. Unused if the store reads in a snapshot.
-    runs: ReaderCache<SortedKeyRun>,
+    runs: RangeReaderCache<SortedKeyRun>,
 }
 
 /// A statement whose answer is being read.
@@ -126,9 +126,13 @@ impl OpenRowStream {
     }
 }
 
-impl PgStore {
+impl PostgresStore {
     /// Creates a store that reads the tables of a source. It connects when it is first needed.
-    pub fn source(endpoint: &PostgresConnector, scope: TableScope, need: CatalogPurpose) -> Self {
+    pub fn source(
+        endpoint: &PostgresConnector,
+        scope: ReplicatedTableScope,
+        need: CatalogReadPurpose,
+    ) -> Self {
         Self::new(endpoint, StoreTableScope::Source(scope, need))
     }
 
@@ -143,7 +147,7 @@ impl PgStore {
     pub fn raw_sink(
         endpoint: &PostgresConnector,
         source: &PostgresConnector,
-        scope: TableScope,
+        scope: ReplicatedTableScope,
     ) -> Self {
         Self::new(
             endpoint,
@@ -165,7 +169,7 @@ impl PgStore {
     ) -> Result<Self> {
         let tables = tables.iter().filter(|table| !table.is_pseudo());
         let shapes = tables
-            .map(|table| TableShape::decode(&table.shape))
+            .map(|table| TableDefinition::decode(&table.shape))
             .collect::<Result<_>>()?;
         Ok(Self::new(endpoint, StoreTableScope::Copy(shapes)))
     }
@@ -178,8 +182,8 @@ impl PgStore {
             scripts: None,
             left_out: Mutex::default(),
             plans: Mutex::default(),
-            streams: ReaderCache::new(),
-            runs: ReaderCache::new(),
+            streams: RangeReaderCache::new(),
+            runs: RangeReaderCache::new(),
         }
     }
 
@@ -202,7 +206,8 @@ impl PgStore {
     fn is_teleport(&self) -> bool {
         matches!(
             self.view,
-            StoreTableScope::TeleportSink | StoreTableScope::Source(TableScope::Teleport, _)
+            StoreTableScope::TeleportSink
+                | StoreTableScope::Source(ReplicatedTableScope::Teleport, _)
         )
     }
 
@@ -232,7 +237,7 @@ impl PgStore {
                 let found = readable_tables::readable(
                     &source,
                     scope,
-                    CatalogPurpose::Scan,
+                    CatalogReadPurpose::Scan,
                     self.publication.as_deref(),
                 )
                 .await?;
@@ -281,7 +286,7 @@ impl PgStore {
         };
         let client = self.sessions.endpoint().borrow().await?;
         let need = if self.publication.is_some() {
-            CatalogPurpose::Tail
+            CatalogReadPurpose::Tail
         } else {
             *need
         };
@@ -311,7 +316,7 @@ impl PgStore {
             return self.plan(&table.name).await;
         }
         let client = self.sessions.endpoint().borrow().await?;
-        let found = catalog::counterparts(&client, &[TableShape::decode(&table.shape)?])
+        let found = catalog::counterparts(&client, &[TableDefinition::decode(&table.shape)?])
             .await?
             .pop();
         client.give_back();
@@ -412,7 +417,7 @@ impl PgStore {
             return Err(missing(table));
         };
         if !plan.shape.flat_key {
-            batch.steps = PositionStepping::Cursor;
+            batch.steps = PositionDerivation::Cursor;
         }
         let frozen = self.sessions.is_frozen();
         if *after == Position::Start {
@@ -429,7 +434,7 @@ impl PgStore {
         };
         let before = batch.len();
         let index = batch.table(&plan.table);
-        let mut scratch = RowBuffers::default();
+        let mut scratch = ReusableRowBuffers::default();
         let mut ended = false;
         // If the store is not frozen, each page has its own statement. Read its answer to the end, unless the rows are
         // far longer than expected.
@@ -528,7 +533,7 @@ impl PgStore {
             .map_err(failed)?;
         let mut rows = std::pin::pin!(rows);
         let index = batch.table(&plan.table);
-        let mut scratch = RowBuffers::default();
+        let mut scratch = ReusableRowBuffers::default();
         while let Some(row) = rows.try_next().await.map_err(failed)? {
             plan.encode(|column| field(&row, column), &mut scratch)?;
             batch.push(ChangeOp::Put, false, index, &scratch.key, &scratch.body, 0);
@@ -570,7 +575,7 @@ impl PgStore {
             sessions: SnapshotSessions::new(
                 self.sessions.endpoint(),
                 SESSIONS,
-                Some((SnapshotName::new(&snapshot), holder)),
+                Some((ExportedSnapshotName::new(&snapshot), holder)),
             ),
             publication: self.publication.clone(),
             scripts: self.scripts.clone(),
@@ -580,7 +585,7 @@ impl PgStore {
     }
 }
 
-impl RowStore for PgStore {
+impl RowStore for PostgresStore {
     fn begin(&self) -> BoxedFuture<'_, ()> {
         Box::pin(self.require_all_tables())
     }

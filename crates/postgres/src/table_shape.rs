@@ -6,7 +6,7 @@
 //! not once per row.
 //!
 //! Invariant: a body of the table (an encoded row, see `rowcodec`) has exactly one entry per element of
-//! [`TableShape::columns`], in that order. Generated columns are not in bodies, because the stream does not carry them. They
+//! [`TableDefinition::columns`], in that order. Generated columns are not in bodies, because the stream does not carry them. They
 //! are listed separately.
 
 use std::sync::Arc;
@@ -23,7 +23,7 @@ const VERSION: u32 = 1;
 /// A table's definition: how to read its rows and how to create it again.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct TableShape {
+pub struct TableDefinition {
     /// Schema, not quoted.
     pub schema: String,
     /// Name, not quoted.
@@ -38,7 +38,7 @@ pub struct TableShape {
     /// Whether an encoded key is just the bytes of the one key column, without a length prefix (the Teleport layout).
     pub flat_key: bool,
     /// The replicated columns, in the order in which an encoded row has them. Generated columns are left out.
-    pub columns: Vec<ColumnShape>,
+    pub columns: Vec<ColumnDefinition>,
     /// The key that identifies rows: indexes into `columns`, in key order.
     pub key: Vec<usize>,
     /// Name of the index to which `key` belongs.
@@ -57,7 +57,7 @@ pub struct TableShape {
     pub unlogged: bool,
     /// The table's file numbers (`relfilenode`), which change when the server rewrites the table. Empty if the table
     /// was never rewritten; `None` if that is unknown. Rewrites matter because they
-    /// move the value of [`ColumnShape::older`] from the catalog into the rows.
+    /// move the value of [`ColumnDefinition::older`] from the catalog into the rows.
     pub rewritten: Option<String>,
     /// Fingerprint of the table's entry in the publication, see
     /// [`crate::admin::publication::PublicationState::fingerprint`]. Set only if a store reads the table for a stream
@@ -74,7 +74,7 @@ pub struct TableShape {
     /// Primary key, unique, check and exclusion constraints; no foreign keys.
     pub constraints: Vec<TableConstraint>,
     /// Indexes that belong to no constraint.
-    pub indexes: Vec<IndexShape>,
+    pub indexes: Vec<IndexDefinition>,
     /// Indexes whose build has failed (`pg_index.indisvalid`). They are not copied.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub invalid: Vec<String>,
@@ -98,7 +98,7 @@ pub struct CreateTableScript {
 /// A replicated column.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct ColumnShape {
+pub struct ColumnDefinition {
     /// Name, not quoted.
     pub name: String,
     /// `pg_attribute.attnum`, which gives the order of replicated and generated columns together. 0 if unknown.
@@ -155,7 +155,7 @@ pub struct ColumnShape {
 #[serde(default)]
 pub struct GeneratedColumn {
     /// The column's name, type and other properties. `column.default` is the expression that computes the value.
-    pub column: ColumnShape,
+    pub column: ColumnDefinition,
     /// Whether the value is computed when the row is read, not when it is written (`VIRTUAL`, since version 18).
     pub is_virtual: bool,
 }
@@ -190,7 +190,7 @@ pub struct TableConstraint {
 /// An index that belongs to no constraint.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct IndexShape {
+pub struct IndexDefinition {
     /// Name, not quoted.
     pub name: String,
     /// Whether the index is unique.
@@ -260,7 +260,7 @@ impl TableConstraint {
     }
 }
 
-impl ColumnShape {
+impl ColumnDefinition {
     /// Creates a NOT NULL column of a built-in type, in binary form. `output` is the type's output function.
     pub(crate) fn built_in(
         number: i16,
@@ -303,15 +303,15 @@ impl ColumnShape {
 }
 
 #[derive(Serialize, Deserialize)]
-struct VersionedShape<S> {
+struct VersionedTableDefinition<S> {
     v: u32,
     shape: S,
 }
 
-impl TableShape {
+impl TableDefinition {
     /// Encodes the shape as the contents of [`SourceTable::shape`].
     pub fn encode(&self) -> Vec<u8> {
-        serde_json::to_vec(&VersionedShape {
+        serde_json::to_vec(&VersionedTableDefinition {
             v: VERSION,
             shape: self,
         })
@@ -329,8 +329,9 @@ impl TableShape {
                 "cannot read the stored definition of a table: {what}"
             ))
         };
-        let VersionedShape { v, shape } = serde_json::from_slice::<VersionedShape<Self>>(bytes)
-            .map_err(|_| broken("it is malformed"))?;
+        let VersionedTableDefinition { v, shape } =
+            serde_json::from_slice::<VersionedTableDefinition<Self>>(bytes)
+                .map_err(|_| broken("it is malformed"))?;
         if v != VERSION {
             return Err(broken(&format!(
                 "it has version {v}, but this driftless knows only version {VERSION}"
@@ -350,10 +351,10 @@ impl TableShape {
         Ok(shape)
     }
 
-    /// Decodes the shape of `table`. Each call decodes it again, so keep the result, or use [`TableShapeCache`].
+    /// Decodes the shape of `table`. Each call decodes it again, so keep the result, or use [`TableDefinitionCache`].
     ///
     /// # Errors
-    /// The errors of [`TableShape::decode`].
+    /// The errors of [`TableDefinition::decode`].
     pub fn of(table: &SourceTable) -> Result<Arc<Self>> {
         Self::decode(&table.shape)
             .map(Arc::new)
@@ -370,7 +371,7 @@ impl TableShape {
     }
 
     /// Returns the [`SourceTable`] that has this shape. Its name is empty in the Teleport layout, otherwise
-    /// `TableShape::full_name`.
+    /// `TableDefinition::full_name`.
     pub fn table(&self) -> Arc<SourceTable> {
         let name = if self.flat_key {
             String::new()
@@ -394,7 +395,7 @@ impl TableShape {
     }
 
     /// Iterates over the replicated columns, and then over the generated ones.
-    pub(crate) fn all_columns(&self) -> impl Iterator<Item = &ColumnShape> {
+    pub(crate) fn all_columns(&self) -> impl Iterator<Item = &ColumnDefinition> {
         self.columns
             .iter()
             .chain(self.generated.iter().map(|generated| &generated.column))
@@ -407,7 +408,7 @@ impl TableShape {
             .find(|generated| generated.column.name == name)
     }
 
-    /// Returns the index of the column `name` in [`TableShape::columns`].
+    /// Returns the index of the column `name` in [`TableDefinition::columns`].
     pub fn column(&self, name: &str) -> Option<usize> {
         self.columns.iter().position(|column| column.name == name)
     }
@@ -426,17 +427,17 @@ impl TableShape {
 
 /// A cache of decoded shapes. Its key is the address of the table's `Arc`, not the table's name.
 #[derive(Debug, Default)]
-pub struct TableShapeCache(Mutex<Vec<(Arc<SourceTable>, Arc<TableShape>)>>);
+pub struct TableDefinitionCache(Mutex<Vec<(Arc<SourceTable>, Arc<TableDefinition>)>>);
 
-impl TableShapeCache {
+impl TableDefinitionCache {
     /// LIMIT: number of cached shapes. A full cache drops its oldest shape, and decodes that shape again if needed.
     const KEPT: usize = 1024;
 
     /// Returns the shape of `table`. Cheap if the last call was for the same table.
     ///
     /// # Errors
-    /// The errors of [`TableShape::decode`].
-    pub fn get(&self, table: &Arc<SourceTable>) -> Result<Arc<TableShape>> {
+    /// The errors of [`TableDefinition::decode`].
+    pub fn get(&self, table: &Arc<SourceTable>) -> Result<Arc<TableDefinition>> {
         let mut cache = self.0.lock();
         if let Some(found) = cache.iter().rposition(|(held, _)| Arc::ptr_eq(held, table)) {
             let shape = Arc::clone(&cache[found].1);
@@ -444,7 +445,7 @@ impl TableShapeCache {
             cache.swap(found, last);
             return Ok(shape);
         }
-        let shape = TableShape::of(table)?;
+        let shape = TableDefinition::of(table)?;
         if cache.len() == Self::KEPT {
             cache.remove(0);
         }
@@ -457,24 +458,24 @@ impl TableShapeCache {
 mod tests {
     use super::*;
 
-    fn shape() -> TableShape {
-        TableShape {
+    fn shape() -> TableDefinition {
+        TableDefinition {
             schema: "public".into(),
             name: "kv".into(),
             columns: vec![
-                ColumnShape {
+                ColumnDefinition {
                     name: "key".into(),
                     type_oid: 17,
                     typmod: -1,
                     category: 'U',
-                    ..ColumnShape::default()
+                    ..ColumnDefinition::default()
                 },
-                ColumnShape {
+                ColumnDefinition {
                     name: "value".into(),
                     type_oid: 17,
                     identity: Some('a'),
                     category: 'U',
-                    ..ColumnShape::default()
+                    ..ColumnDefinition::default()
                 },
             ],
             key: vec![0],
@@ -484,13 +485,13 @@ mod tests {
                 kind: UserTypeKind::Enum(vec!["sad".into()]),
                 ..UserType::default()
             }],
-            ..TableShape::default()
+            ..TableDefinition::default()
         }
     }
 
     #[test]
     fn shape_survives_a_round_trip() {
-        assert_eq!(TableShape::decode(&shape().encode()).unwrap(), shape());
+        assert_eq!(TableDefinition::decode(&shape().encode()).unwrap(), shape());
     }
 
     #[test]
@@ -502,7 +503,7 @@ mod tests {
             r#"{"v":1,"shape":{"key":[3]}}"#,
             r#"{"v":1,"shape":{"flat_key":true}}"#,
         ] {
-            let error = TableShape::decode(text.as_bytes()).unwrap_err();
+            let error = TableDefinition::decode(text.as_bytes()).unwrap_err();
             assert_eq!(
                 error.kind(),
                 driftless_core::error::ErrorKind::Corrupt,
@@ -513,7 +514,7 @@ mod tests {
 
     #[test]
     fn shape_cache_compares_tables_by_identity() {
-        let shapes = TableShapeCache::default();
+        let shapes = TableDefinitionCache::default();
         let one = shape().table();
         let two = shape().table();
         let first = shapes.get(&one).unwrap();

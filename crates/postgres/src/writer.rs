@@ -31,7 +31,7 @@ use driftless_core::source::BoxedFuture;
 use driftless_core::telemetry::waits::of_pipeline;
 use tokio::sync::{mpsc, oneshot};
 
-use self::lane::PgLane;
+use self::lane::PostgresLaneWriter;
 use crate::destination::{DestinationDatabase, locks};
 
 /// Sends a job's result to the caller, which may have stopped waiting for it.
@@ -43,15 +43,15 @@ enum WriterJob {
 }
 
 /// Writes one lane: passes each call to the task that owns the lane.
-pub(crate) struct PgWriter {
+pub(crate) struct PostgresWriter {
     // Needs no bound: the caller keeps at most `CommitLimits::in_flight` commits in progress.
     jobs: mpsc::UnboundedSender<WriterJob>,
     destination: Arc<DestinationDatabase>,
 }
 
-impl PgWriter {
+impl PostgresWriter {
     /// Starts the task of a claimed lane. When the writer is dropped, the task ends, and its session with it.
-    pub(crate) fn start(lane: PgLane) -> Self {
+    pub(crate) fn start(lane: PostgresLaneWriter) -> Self {
         let (jobs, inbox) = mpsc::unbounded_channel();
         let destination = Arc::clone(&lane.destination);
         tokio::spawn(of_pipeline(
@@ -79,7 +79,7 @@ impl PgWriter {
     }
 }
 
-impl SinkWriter for PgWriter {
+impl SinkWriter for PostgresWriter {
     fn stage<'a>(&'a mut self, changes: &'a Arc<ChangeSelection>) -> BoxedFuture<'a, ()> {
         let what = "the destination to take a part of a large transaction";
         self.hand_over(|done| WriterJob::Stage(Arc::clone(changes), done), what)

@@ -14,9 +14,9 @@ use rustix::fs::{Access, access};
 
 use crate::clock::now;
 use crate::errors::translate_error;
-use crate::options::{JournalMode, SqliteOptions, SqliteRole, SynchronousMode};
+use crate::options::{JournalMode, SqliteOptions, SqlitePipelineSide, SynchronousMode};
 use crate::path_check::locate;
-use crate::reader::FileReader;
+use crate::reader::SqliteFileReader;
 use crate::time_format;
 
 /// Selects the time at which the newest item was written. It reads only the rows with the highest rowids. These are the
@@ -35,7 +35,7 @@ pub fn source(options: &SqliteOptions) -> Vec<CheckFinding> {
 
 fn check_source(options: &SqliteOptions, found: &mut Vec<CheckFinding>) -> Result<()> {
     const ATTEMPT: &str = "read the backend";
-    let Some(reader) = locate(options, SqliteRole::Source)? else {
+    let Some(reader) = locate(options, SqlitePipelineSide::Source)? else {
         return Ok(());
     };
     let wall = now();
@@ -104,7 +104,7 @@ fn check_source(options: &SqliteOptions, found: &mut Vec<CheckFinding>) -> Resul
 const INTEGRITY: Duration = Duration::from_secs(1);
 
 /// Returns whether SQLite's integrity check finds damage within [`INTEGRITY`]. Blocks.
-pub(crate) fn is_damaged(reader: &FileReader) -> Result<bool> {
+pub(crate) fn is_damaged(reader: &SqliteFileReader) -> Result<bool> {
     const ATTEMPT: &str = "check the integrity of the file";
     reader.read(ATTEMPT, |view| {
         let (done, ended) = mpsc::channel::<()>();
@@ -135,7 +135,7 @@ pub(crate) fn is_damaged(reader: &FileReader) -> Result<bool> {
 pub fn sink(options: &SqliteOptions) -> Vec<CheckFinding> {
     let mut found = Vec::new();
     check_durability(options, &mut found);
-    match locate(options, SqliteRole::Sink) {
+    match locate(options, SqlitePipelineSide::Sink) {
         Err(error) => found.push(CheckFinding::of_error(&error)),
         Ok(None) => check_writable(&options.path, &mut found),
         Ok(Some(reader)) => {

@@ -12,8 +12,8 @@ use driftless_core::store::RowStore;
 
 use crate::path_check::locate;
 use crate::polled_source;
-use crate::reader::{FileReader, blocking};
-use crate::{SqliteOptions, SqliteRole, SqliteSink, SqliteSource, SqliteStore, check};
+use crate::reader::{SqliteFileReader, blocking};
+use crate::{SqliteOptions, SqlitePipelineSide, SqliteSink, SqliteSource, SqliteStore, check};
 
 /// Opens the backend in `options.path` as a source: by its log, or with `events_off` by passes.
 ///
@@ -21,10 +21,11 @@ use crate::{SqliteOptions, SqliteRole, SqliteSink, SqliteSource, SqliteStore, ch
 /// Config if the path cannot hold a backend.
 pub fn open_source(options: &SqliteOptions) -> Result<SourceEndpoint> {
     let place = place(options);
-    let store = Arc::new(SqliteStore::open(options, SqliteRole::Source)?) as Arc<dyn RowStore>;
-    let inspector = Arc::new(SqliteSide {
+    let store =
+        Arc::new(SqliteStore::open(options, SqlitePipelineSide::Source)?) as Arc<dyn RowStore>;
+    let inspector = Arc::new(SqliteInspector {
         options: options.clone(),
-        role: SqliteRole::Source,
+        role: SqlitePipelineSide::Source,
     });
     let endpoint = if options.events_off {
         let source = Arc::new(polled_source::passes(
@@ -47,10 +48,10 @@ pub fn open_source(options: &SqliteOptions) -> Result<SourceEndpoint> {
 }
 
 pub(crate) fn sink(options: &SqliteOptions) -> Result<SinkEndpoint> {
-    let store = Arc::new(SqliteStore::open(options, SqliteRole::Sink)?);
-    let inspector = Arc::new(SqliteSide {
+    let store = Arc::new(SqliteStore::open(options, SqlitePipelineSide::Sink)?);
+    let inspector = Arc::new(SqliteInspector {
         options: options.clone(),
-        role: SqliteRole::Sink,
+        role: SqlitePipelineSide::Sink,
     });
     let sink = Arc::new(SqliteSink::open(options)?);
     Ok(SinkEndpoint {
@@ -65,18 +66,18 @@ fn place(options: &SqliteOptions) -> String {
 }
 
 /// The SQLite-specific operations of an endpoint, for one file.
-struct SqliteSide {
+struct SqliteInspector {
     options: SqliteOptions,
-    role: SqliteRole,
+    role: SqlitePipelineSide,
 }
 
-impl SqliteSide {
-    fn reader(&self) -> FileReader {
-        FileReader::new(&self.options.file(), self.options.busy_timeout, false)
+impl SqliteInspector {
+    fn reader(&self) -> SqliteFileReader {
+        SqliteFileReader::new(&self.options.file(), self.options.busy_timeout, false)
     }
 }
 
-impl BackendInspector for SqliteSide {
+impl BackendInspector for SqliteInspector {
     /// Returns the device and inode number of the file. All links to the file share them.
     fn identity(&self) -> BoxedFuture<'_, Option<String>> {
         let identity = locate(&self.options, self.role).map(|_| {
@@ -111,8 +112,8 @@ impl BackendInspector for SqliteSide {
         // This blocks while it reads a local file, but only for a moment, and the command has nothing else to do.
         Box::pin(async {
             Ok(match self.role {
-                SqliteRole::Source => check::source(&self.options),
-                SqliteRole::Sink => check::sink(&self.options),
+                SqlitePipelineSide::Source => check::source(&self.options),
+                SqlitePipelineSide::Sink => check::sink(&self.options),
             })
         })
     }

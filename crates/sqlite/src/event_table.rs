@@ -11,9 +11,9 @@ use rusqlite::Params;
 use rusqlite::types::ValueRef;
 
 use crate::errors::translate_error;
-use crate::log_continuity::{EventLogPosition, EventLogRow, LogState};
+use crate::log_continuity::{EventLogPosition, EventLogRow, EventTableState};
 use crate::reader::ReadTransaction;
-use crate::row_buffer::{RowBuffer, TextKey};
+use crate::row_buffer::{RowBuffer, SqliteTextKey};
 use crate::schema::has_table;
 use crate::time_format;
 
@@ -28,7 +28,7 @@ pub(crate) fn log_state(
     view: &ReadTransaction<'_>,
     cursor: &EventLogPosition,
     now: i128,
-) -> Result<LogState> {
+) -> Result<EventTableState> {
     if !view.has_events {
         return Err(Error::refused(format!(
             "cannot {ATTEMPT}: the table is missing, so this is not a Teleport backend"
@@ -71,7 +71,7 @@ pub(crate) fn log_state(
         "select id, created from events where id > ?1 order by id limit 1",
         [signed(cursor.id)?],
     )?;
-    Ok(LogState {
+    Ok(EventTableState {
         ends: first.zip(last),
         created_at_position: here.map(|event| event.created),
         next: next.map(|event| event.id),
@@ -116,7 +116,7 @@ pub(crate) struct EventTablePage {
 pub(crate) fn page(
     view: &ReadTransaction<'_>,
     cursor: &EventLogPosition,
-    state: &LogState,
+    state: &EventTableState,
     fill: usize,
 ) -> Result<EventTablePage> {
     let failed = |error| translate_error(ATTEMPT, error);
@@ -154,7 +154,7 @@ pub(crate) fn page(
                 "cannot {ATTEMPT}: event {id} names no key"
             )));
         };
-        let mut images = row.query([TextKey(key)]).map_err(failed)?;
+        let mut images = row.query([SqliteTextKey(key)]).map_err(failed)?;
         match images.next().map_err(failed)? {
             Some(image) => page.rows.add(ATTEMPT, image)?,
             None => page.rows.add_delete(key),

@@ -6,7 +6,7 @@ use driftless_core::store::{ScanRange, bounds};
 
 use crate::errors::translate_error;
 use crate::reader::ReadTransaction;
-use crate::row_buffer::{RowBuffer, TextKey};
+use crate::row_buffer::{RowBuffer, SqliteTextKey};
 
 pub(crate) struct KeyRangePage {
     after: Option<Vec<u8>>,
@@ -52,7 +52,7 @@ impl KeyRangePage {
         let failed = |error| translate_error(ATTEMPT, error);
         let mut statement = view.connection.prepare_cached(&sql).map_err(failed)?;
         let mut found = statement
-            .query((TextKey(bound), TextKey(&self.to)))
+            .query((SqliteTextKey(bound), SqliteTextKey(&self.to)))
             .map_err(failed)?;
         let mut rows = RowBuffer::default();
         while let Some(row) = found.next().map_err(failed)? {

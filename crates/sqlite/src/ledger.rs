@@ -5,10 +5,10 @@
 
 use driftless_core::error::{Error, Result};
 use driftless_core::ledger::{
-    CommitState, LaneTakeover, {self},
+    CommitSequenceState, LaneTakeover, {self},
 };
 use driftless_core::model::{
-    Checkpoint, CheckpointEntry, LaneClaim, LaneRecord, PartitionId, PipelineId, PipelineRecord,
+    Checkpoint, CheckpointMarker, LaneClaim, LaneRecord, PartitionId, PipelineId, PipelineRecord,
     Position,
 };
 use rusqlite::{Connection, OptionalExtension, Params, params};
@@ -75,13 +75,13 @@ pub(crate) fn claim(connection: &Connection, claim: &LaneClaim) -> Result<LaneRe
     Ok(lane)
 }
 
-/// Adds the mark [`CheckpointEntry::Replaced`] to every lane of every pipeline. The mark says that the destination has
+/// Adds the mark [`CheckpointMarker::Replaced`] to every lane of every pipeline. The mark says that the destination has
 /// lost its items, but still has the checkpoints.
 pub(crate) fn mark_replaced(connection: &Connection) -> Result<()> {
     let text = "insert into driftless_checkpoint (pipeline, lane, partition, position) \
         select pipeline, lane, ?1, ?2 from driftless_lane where true on conflict do nothing";
     let entry = (
-        CheckpointEntry::Replaced.to_string(),
+        CheckpointMarker::Replaced.to_string(),
         Position::End.to_string(),
     );
     execute(connection, "record that all items are gone", text, entry).map(drop)
@@ -124,7 +124,7 @@ pub(crate) fn raise_number(
     epoch: u64,
     number: u64,
     highest_sent: u64,
-) -> Result<CommitState> {
+) -> Result<CommitSequenceState> {
     let attempt = format!("apply commit {number} on lane {lane} of pipeline {pipeline}");
     let bug = |what: &str| Error::bug(format!("cannot {attempt}: {what}"));
     let before = number
@@ -139,17 +139,17 @@ pub(crate) fn raise_number(
         before.cast_signed(),
     );
     match execute(connection, &attempt, sql, values) {
-        Ok(1) => return Ok(CommitState::Next),
+        Ok(1) => return Ok(CommitSequenceState::Next),
         Err(error) if !is_dropped(connection) => return Err(error),
         _ => {}
     }
     match self::lane(connection, pipeline, lane)? {
         Some(found) if found.epoch == epoch => {
-            match CommitState::of(found.number, number, highest_sent)
+            match CommitSequenceState::of(found.number, number, highest_sent)
                 .map_err(|error| error.during(&attempt))?
             {
-                CommitState::Landed => Ok(CommitState::Landed),
-                CommitState::Next => Err(bug("the lane's record was not updated")),
+                CommitSequenceState::Landed => Ok(CommitSequenceState::Landed),
+                CommitSequenceState::Next => Err(bug("the lane's record was not updated")),
             }
         }
         _ => Err(superseded(&attempt)),

@@ -37,7 +37,7 @@ use std::sync::Arc;
 use driftless_core::endpoint::BackendRegistration;
 use driftless_core::model::BackendName;
 pub use endpoint::open_source;
-pub use options::{JournalMode, SqliteOptions, SqliteRole, SynchronousMode};
+pub use options::{JournalMode, SqliteOptions, SqlitePipelineSide, SynchronousMode};
 pub use sink::SqliteSink;
 pub use source::SqliteSource;
 pub use store::SqliteStore;

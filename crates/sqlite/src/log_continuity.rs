@@ -33,7 +33,7 @@ const TRIM_AGE: i128 = 600 * SECOND;
 
 /// The time and the state of the file when driftless last read table `events` to its end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct SeenEnd {
+pub struct LastSeenLogEnd {
     /// The time by our clock, in nanoseconds.
     pub at: i128,
     /// The file's change counter at that time.
@@ -44,7 +44,7 @@ pub struct SeenEnd {
 }
 
 /// A position in the log, right after one row. The text form is `<id>/<created>`. If driftless has seen the log end at
-/// this row, the fields of [`SeenEnd`] follow: `/<at>/<counter>/<first>`. Each part has a fixed width, so that
+/// this row, the fields of [`LastSeenLogEnd`] follow: `/<at>/<counter>/<first>`. Each part has a fixed width, so that
 /// positions sort by bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EventLogPosition {
@@ -53,7 +53,7 @@ pub struct EventLogPosition {
     /// When the row with this id was created, in nanoseconds.
     pub created: i128,
     /// When driftless last saw that this position is the end of the log, and the file's state at that time.
-    pub seen: Option<SeenEnd>,
+    pub seen: Option<LastSeenLogEnd>,
 }
 
 impl EventLogPosition {
@@ -68,7 +68,7 @@ impl EventLogPosition {
     pub fn text(&self) -> String {
         let cursor = format!("{:020}/{}", self.id, time_format::fixed(self.created));
         match self.seen {
-            Some(SeenEnd { at, counter, first }) => {
+            Some(LastSeenLogEnd { at, counter, first }) => {
                 let first = first
                     .map(|first| format!("/{first:020}"))
                     .unwrap_or_default();
@@ -90,7 +90,7 @@ impl EventLogPosition {
                 let at = time_format::parse(at.as_bytes())?;
                 let counter = u32::from_str_radix(counter, 16).ok()?;
                 let first = parts.next().map(str::parse).transpose().ok()?;
-                Some(SeenEnd { at, counter, first })
+                Some(LastSeenLogEnd { at, counter, first })
             }
             _ => return None,
         };
@@ -114,7 +114,7 @@ pub struct EventLogRow {
 
 /// The state of table `events` in one read transaction. From it, [`judge`] decides whether a change was missed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct LogState {
+pub struct EventTableState {
     /// The oldest row and the newest; `None` if the log is empty.
     pub ends: Option<(EventLogRow, EventLogRow)>,
     /// When the row at our position was created, if it still exists.
@@ -148,7 +148,7 @@ pub enum EventLogContinuity {
 pub fn judge(
     cursor: &EventLogPosition,
     elapsed: Option<i128>,
-    look: &LogState,
+    look: &EventTableState,
 ) -> EventLogContinuity {
     // The counter wraps around. So growth by more than half of its range means that the file was set back.
     if cursor
@@ -204,7 +204,7 @@ pub fn judge(
 }
 
 /// Returns the sign that the file is older than `cursor`, if it shows one. The file need not be the one that was read.
-pub(crate) fn rollback(cursor: &EventLogPosition, look: &LogState) -> Option<&'static str> {
+pub(crate) fn rollback(cursor: &EventLogPosition, look: &EventTableState) -> Option<&'static str> {
     if cursor.id > 0 && look.created_at_position == Some(cursor.created) {
         return None;
     }
@@ -230,7 +230,7 @@ const BY_HAND: &str = "the file was changed without an event, for example with `
 
 /// Returns whether rows were changed without an event since driftless last saw the end of the log. Each commit of
 /// Teleport adds or removes an event. So the result is true if the commits outnumber those events.
-fn is_changed_by_hand(cursor: &EventLogPosition, look: &LogState) -> bool {
+fn is_changed_by_hand(cursor: &EventLogPosition, look: &EventTableState) -> bool {
     let Some(seen) = cursor.seen.filter(|_| look.counts) else {
         return false;
     };
@@ -268,9 +268,9 @@ mod tests {
     }
 
     /// Returns what a read at the time `now` finds out about a log with these rows (id, created). `from`: our position.
-    fn look(from: &EventLogPosition, rows: &[(u64, i128)], now: i128) -> LogState {
+    fn look(from: &EventLogPosition, rows: &[(u64, i128)], now: i128) -> EventTableState {
         let event = |&(id, created): &(u64, i128)| EventLogRow { id, created };
-        LogState {
+        EventTableState {
             ends: rows
                 .first()
                 .zip(rows.last())
@@ -472,7 +472,7 @@ mod tests {
     #[test]
     fn decreased_change_counter_reveals_a_restore() {
         let seen = |counter| EventLogPosition {
-            seen: Some(SeenEnd {
+            seen: Some(LastSeenLogEnd {
                 at: T,
                 counter,
                 first: None,
@@ -502,7 +502,7 @@ mod tests {
     #[test]
     fn each_write_of_the_control_record_explains_one_commit() {
         let cursor = EventLogPosition {
-            seen: Some(SeenEnd {
+            seen: Some(LastSeenLogEnd {
                 at: T,
                 counter: 5,
                 first: Some(120),
@@ -510,7 +510,7 @@ mod tests {
             ..cursor(120, T)
         };
         let changed = |(counter, control_commits)| {
-            let look = LogState {
+            let look = EventTableState {
                 counter,
                 counts: true,
                 control_commits,
@@ -528,14 +528,14 @@ mod tests {
     fn unexplained_commit_counts_as_a_manual_change() {
         let changed = |first, rows: &[(u64, i128)], commits: u32, counts| {
             let cursor = EventLogPosition {
-                seen: Some(SeenEnd {
+                seen: Some(LastSeenLogEnd {
                     at: T,
                     counter: 5,
                     first,
                 }),
                 ..cursor(120, T)
             };
-            let look = LogState {
+            let look = EventTableState {
                 counter: 5 + commits,
                 counts,
                 ..look(&cursor, rows, T + MINUTE)
@@ -574,7 +574,7 @@ mod tests {
             any::<u32>(),
             proptest::option::of(0u64..1 << 40),
         );
-        let seen = seen.prop_map(|(at, counter, first)| SeenEnd { at, counter, first });
+        let seen = seen.prop_map(|(at, counter, first)| LastSeenLogEnd { at, counter, first });
         let seen = proptest::option::of(seen);
         (0u64..1 << 40, T - MINUTE..T + MINUTE, seen)
             .prop_map(|(id, created, seen)| EventLogPosition { id, created, seen })

@@ -7,7 +7,7 @@ use driftless_core::timing::TimingSettings;
 
 /// The side of a pipeline on which the file is. It decides whether a missing file or table is an error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum SqliteRole {
+pub enum SqlitePipelineSide {
     /// A missing file or table is a mistake in the configuration. Nothing is ever created or altered.
     Source,
     /// A missing file or table is an empty destination.

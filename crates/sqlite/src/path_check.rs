@@ -12,11 +12,14 @@ use rusqlite::{Connection, ErrorCode, OpenFlags};
 
 use crate::errors::translate_error;
 use crate::file_watcher::FileChangeWatcher;
-use crate::options::{SqliteOptions, SqliteRole};
-use crate::reader::{FileReader, uri};
+use crate::options::{SqliteOptions, SqlitePipelineSide};
+use crate::reader::{SqliteFileReader, uri};
 
 /// Checks the path of a backend and returns a reader of its file; `None` for a sink that does not exist yet.
-pub(crate) fn locate(options: &SqliteOptions, role: SqliteRole) -> Result<Option<FileReader>> {
+pub(crate) fn locate(
+    options: &SqliteOptions,
+    role: SqlitePipelineSide,
+) -> Result<Option<SqliteFileReader>> {
     check_path(&options.path)?;
     let file = options.file();
     let refused = |why: &str| Error::refused(format!("cannot open {}: {why}", file.display()));
@@ -25,10 +28,10 @@ pub(crate) fn locate(options: &SqliteOptions, role: SqliteRole) -> Result<Option
             "it is not a file; `path` must be the directory that holds sqlite.db",
         )),
         Ok(_) => match FileChangeWatcher::new(&file).signature() {
-            Ok(signature) if signature.is_database() => Ok(Some(FileReader::new(
+            Ok(signature) if signature.is_database() => Ok(Some(SqliteFileReader::new(
                 &file,
                 options.busy_timeout,
-                role == SqliteRole::Sink,
+                role == SqlitePipelineSide::Sink,
             ))),
             Ok(_) => Err(refused(
                 "the file is not a SQLite database, or it is encrypted",
@@ -36,8 +39,8 @@ pub(crate) fn locate(options: &SqliteOptions, role: SqliteRole) -> Result<Option
             Err(error) => Err(refused("driftless cannot read it").because(error)),
         },
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => match role {
-            SqliteRole::Sink => Ok(None),
-            SqliteRole::Source => Err(refused(
+            SqlitePipelineSide::Sink => Ok(None),
+            SqlitePipelineSide::Source => Err(refused(
                 "there is no such file; `path` must be the directory that holds sqlite.db, usually <data_dir>/backend",
             )),
         },
@@ -49,8 +52,8 @@ pub(crate) fn locate(options: &SqliteOptions, role: SqliteRole) -> Result<Option
 /// an error, because its disk may be mounted later.
 pub(crate) fn locate_early(
     options: &SqliteOptions,
-    role: SqliteRole,
-) -> Result<Option<FileReader>> {
+    role: SqlitePipelineSide,
+) -> Result<Option<SqliteFileReader>> {
     match locate(options, role) {
         Err(error) if error.kind() == ErrorKind::Refused => Ok(None),
         located => located,

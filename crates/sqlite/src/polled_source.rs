@@ -4,19 +4,21 @@ use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
 use std::time::Duration;
 
-use driftless_core::polling_source::{PolledStore, PollingInterval, PollingSource, StoreProbe};
+use driftless_core::polling_source::{
+    PolledStore, PollingInterval, PollingSource, StoreChangeProbe,
+};
 use driftless_core::source::BoxedFuture;
 use driftless_core::store::RowStore;
 
 use crate::options::SqliteOptions;
-use crate::reader::{FileReader, blocking};
+use crate::reader::{SqliteFileReader, blocking};
 
 pub(crate) fn passes(
     name: String,
     options: &SqliteOptions,
     store: Arc<dyn RowStore>,
 ) -> PollingSource {
-    let reader = Arc::new(FileReader::new(
+    let reader = Arc::new(SqliteFileReader::new(
         &options.file(),
         options.busy_timeout,
         false,
@@ -24,25 +26,25 @@ pub(crate) fn passes(
     PollingSource::new(
         name,
         store,
-        Arc::new(PolledFile {
+        Arc::new(PolledSqliteFile {
             reader,
             least: options.timing.periods.rescan,
         }),
     )
 }
 
-struct PolledFile {
-    reader: Arc<FileReader>,
+struct PolledSqliteFile {
+    reader: Arc<SqliteFileReader>,
     least: Duration,
 }
 
-impl PolledStore for PolledFile {
+impl PolledStore for PolledSqliteFile {
     /// The stamp is the file's change counter, which shows a rollback.
-    fn look(&self) -> BoxedFuture<'_, StoreProbe> {
+    fn look(&self) -> BoxedFuture<'_, StoreChangeProbe> {
         let reader = Arc::clone(&self.reader);
         Box::pin(blocking(move || {
             let signature = reader.signature()?;
-            Ok(StoreProbe {
+            Ok(StoreChangeProbe {
                 lineage: format!("sqlite/{}", signature.file),
                 version: signature
                     .is_settled()

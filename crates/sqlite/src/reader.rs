@@ -39,17 +39,17 @@ use crate::file_watcher::{FileChangeWatcher, FileId, FileSignature, beside};
 const KEPT: usize = 4;
 
 /// Reads one database file.
-pub(crate) struct FileReader {
+pub(crate) struct SqliteFileReader {
     file: PathBuf,
     busy: Duration,
     ours: bool,
-    state: Mutex<ReaderState>,
+    state: Mutex<SqliteReaderState>,
 }
 
 /// Whether table `kv` exists, whether `events` exists, and the SQL expression in [`ReadTransaction::revision`].
 type ExistingTables = (bool, bool, &'static str);
 
-struct ReaderState {
+struct SqliteReaderState {
     watch: FileChangeWatcher,
     /// Caches which tables a file has, with the file's schema cookie (SQLite's schema version). The reader queries the
     /// tables again only if the cookie has changed.
@@ -77,17 +77,17 @@ pub(crate) struct ReadTransaction<'a> {
 /// quick retries take about 20 ms in total, and a writer's commit rarely takes longer, even with a sync.
 const QUICK_TRIES: i32 = 128;
 
-enum OpenMode {
+enum SqliteOpenMode {
     Shared,
     Immutable,
     Ours,
 }
 
-impl FileReader {
+impl SqliteFileReader {
     /// Creates a reader of the database `file`, but opens nothing yet. `busy`: how long to wait for a lock. `ours`: the
     /// file is a sink.
     pub(crate) fn new(file: &Path, busy: Duration, ours: bool) -> Self {
-        let state = Mutex::new(ReaderState {
+        let state = Mutex::new(SqliteReaderState {
             watch: FileChangeWatcher::new(file),
             tables: None,
             kept: Vec::new(),
@@ -147,7 +147,7 @@ impl FileReader {
         let connection = self.connection(before, &open_mode, attempt)?;
         let result = self.transact(&connection, before, attempt, f);
         // The result of a read without locks counts only if no writer has opened the file meanwhile.
-        if matches!(open_mode, OpenMode::Immutable)
+        if matches!(open_mode, SqliteOpenMode::Immutable)
             && self.fingerprint(&self.signature()?) != fingerprint
         {
             return Err(Error::transient(format!(
@@ -171,7 +171,7 @@ impl FileReader {
     fn connection(
         &self,
         before: &FileSignature,
-        open_mode: &OpenMode,
+        open_mode: &SqliteOpenMode,
         attempt: &str,
     ) -> Result<Connection> {
         if !before.is_wal() {
@@ -185,11 +185,11 @@ impl FileReader {
             .map_err(|error| translate_error(attempt, error))
     }
 
-    fn open(&self, open_mode: &OpenMode) -> rusqlite::Result<Connection> {
+    fn open(&self, open_mode: &SqliteOpenMode) -> rusqlite::Result<Connection> {
         let (mode, query) = match open_mode {
-            OpenMode::Shared => (OpenFlags::SQLITE_OPEN_READ_ONLY, "mode=ro&readonly_shm=1"),
-            OpenMode::Immutable => (OpenFlags::SQLITE_OPEN_READ_ONLY, "mode=ro&immutable=1"),
-            OpenMode::Ours => (OpenFlags::SQLITE_OPEN_READ_WRITE, "mode=rw"),
+            SqliteOpenMode::Shared => (OpenFlags::SQLITE_OPEN_READ_ONLY, "mode=ro&readonly_shm=1"),
+            SqliteOpenMode::Immutable => (OpenFlags::SQLITE_OPEN_READ_ONLY, "mode=ro&immutable=1"),
+            SqliteOpenMode::Ours => (OpenFlags::SQLITE_OPEN_READ_WRITE, "mode=rw"),
         };
         let flags = mode | OpenFlags::SQLITE_OPEN_URI | OpenFlags::SQLITE_OPEN_NO_MUTEX;
         let mut connection = Connection::open_with_flags(uri(&self.file, query), flags)?;
@@ -211,12 +211,12 @@ impl FileReader {
         Ok(connection)
     }
 
-    fn open_mode(&self, before: &FileSignature) -> Result<OpenMode> {
+    fn open_mode(&self, before: &FileSignature) -> Result<SqliteOpenMode> {
         if self.ours {
-            return Ok(OpenMode::Ours);
+            return Ok(SqliteOpenMode::Ours);
         }
         if !before.is_wal() {
-            return Ok(OpenMode::Shared);
+            return Ok(SqliteOpenMode::Shared);
         }
         let log = fs::metadata(beside(&self.file, "-wal"))
             .map(|meta| meta.len())
@@ -229,8 +229,8 @@ impl FileReader {
             )))
         };
         match (log, index) {
-            (Some(_), true) => Ok(OpenMode::Shared),
-            (None, _) | (Some(0), false) if before.is_settled() => Ok(OpenMode::Immutable),
+            (Some(_), true) => Ok(SqliteOpenMode::Shared),
+            (None, _) | (Some(0), false) if before.is_settled() => Ok(SqliteOpenMode::Immutable),
             (None, _) | (Some(0), false) => not_now("another process has just closed it"),
             (Some(_), false) => not_now(
                 "its write-ahead log has content but no index (-shm), which only a writer can create; start Teleport, \
@@ -351,7 +351,7 @@ pub(crate) async fn blocking<T: Send + 'static>(
     }
 }
 
-pub(crate) fn no_table(reader: &FileReader) -> Error {
+pub(crate) fn no_table(reader: &SqliteFileReader) -> Error {
     let file = reader.file().display();
     Error::refused(format!(
         "cannot read {file}: it has no table kv, so it is not a Teleport backend"

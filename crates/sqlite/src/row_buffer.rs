@@ -1,4 +1,4 @@
-//! A buffer for the rows that a read transaction returns. `FileReader::read` may run a transaction more than once, so
+//! A buffer for the rows that a read transaction returns. `SqliteFileReader::read` may run a transaction more than once, so
 //! the transaction fills this buffer, and the caller moves the rows into a batch afterwards.
 
 use driftless_core::error::{Error, Result};
@@ -117,9 +117,9 @@ impl RowBuffer {
 }
 
 /// A key that is passed to SQLite as TEXT, even if its bytes are not valid UTF-8.
-pub(crate) struct TextKey<'a>(pub &'a [u8]);
+pub(crate) struct SqliteTextKey<'a>(pub &'a [u8]);
 
-impl ToSql for TextKey<'_> {
+impl ToSql for SqliteTextKey<'_> {
     fn to_sql(&self) -> rusqlite::Result<ToSqlOutput<'_>> {
         Ok(ToSqlOutput::Borrowed(ValueRef::Text(self.0)))
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use driftless_core::endpoint::{
     BackendRegistration, EndpointSettings, PipelineOptions, PipelineSide, SinkEndpoint,
-    SourceEndpoint, SourceTraits, settings_of,
+    SourceCharacteristics, SourceEndpoint, settings_of,
 };
 use driftless_core::error::Result;
 use driftless_core::model::{DataLayout, DatasetKind};
@@ -69,11 +69,11 @@ impl EndpointSettings for SqliteOptions {
         (canonical(&self.path) == canonical(&other.path)).then_some("SQLite file")
     }
 
-    fn traits(&self) -> SourceTraits {
-        SourceTraits {
+    fn traits(&self) -> SourceCharacteristics {
+        SourceCharacteristics {
             forgets: true,
             merges_backlog: true,
-            ..SourceTraits::default()
+            ..SourceCharacteristics::default()
         }
     }
 

@@ -15,7 +15,7 @@ use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::Path;
 use std::sync::Arc;
 
-use driftless_core::control_record::ControlStore;
+use driftless_core::control_record::ControlRecordStore;
 use driftless_core::error::{Error, Result};
 use driftless_core::ledger::refuse_if_claimed;
 use driftless_core::model::{
@@ -26,7 +26,7 @@ use driftless_core::source::BoxedFuture;
 use rusqlite::{Connection, OptionalExtension as _, TransactionBehavior};
 
 use crate::errors::translate_error;
-use crate::options::{JournalMode, SqliteOptions, SqliteRole};
+use crate::options::{JournalMode, SqliteOptions, SqlitePipelineSide};
 use crate::path_check::{connect, locate, locate_early};
 use crate::reader::blocking;
 use crate::writer::SqliteWriter;
@@ -46,7 +46,7 @@ impl SqliteSink {
                  WAL",
             ));
         }
-        locate_early(options, SqliteRole::Sink)?;
+        locate_early(options, SqlitePipelineSide::Sink)?;
         Ok(Self {
             options: Arc::new(options.clone()),
         })
@@ -69,7 +69,7 @@ impl Sink for SqliteSink {
         let options = Arc::clone(&self.options);
         let pipeline = pipeline.clone();
         Box::pin(blocking(move || {
-            let Some(reader) = locate(&options, SqliteRole::Sink)? else {
+            let Some(reader) = locate(&options, SqlitePipelineSide::Sink)? else {
                 return Ok(None);
             };
             reader.read(
@@ -107,7 +107,7 @@ impl Sink for SqliteSink {
         let claim = claim.clone();
         Box::pin(blocking(move || {
             let attempt = format!("claim pipeline {}", claim.pipeline);
-            let Some(reader) = locate(&options, SqliteRole::Sink)? else {
+            let Some(reader) = locate(&options, SqlitePipelineSide::Sink)? else {
                 return Ok(Vec::new());
             };
             reader.read(&attempt, |view| {
@@ -135,12 +135,12 @@ impl Sink for SqliteSink {
 
 const WRITE_CONTROL: &str = "write the control record";
 
-impl ControlStore for SqliteSink {
+impl ControlRecordStore for SqliteSink {
     fn load(&self) -> BoxedFuture<'_, Option<String>> {
         const ATTEMPT: &str = "read the control record";
         let options = Arc::clone(&self.options);
         Box::pin(blocking(move || {
-            let Some(reader) = locate(&options, SqliteRole::Sink)? else {
+            let Some(reader) = locate(&options, SqlitePipelineSide::Sink)? else {
                 return Ok(None);
             };
             reader.read(ATTEMPT, |view| {
@@ -161,7 +161,7 @@ impl ControlStore for SqliteSink {
         let new = new.to_owned();
         Box::pin(blocking(move || {
             let failed = |error| translate_error(WRITE_CONTROL, error);
-            let reader = locate(&options, SqliteRole::Sink)?;
+            let reader = locate(&options, SqlitePipelineSide::Sink)?;
             make_file(&options)?;
             let mut connection = connect(&options, WRITE_CONTROL)?;
             let transaction = connection
@@ -218,7 +218,7 @@ fn control_record(connection: &Connection) -> rusqlite::Result<Option<String>> {
 /// Removes the record of a pipeline. If that was the last record, also drops driftless' own tables. `seen` is the
 /// record that the caller read earlier: fails if a process has claimed a lane since then.
 fn forget(options: &SqliteOptions, pipeline: &PipelineId, seen: &PipelineRecord) -> Result<()> {
-    if locate(options, SqliteRole::Sink)?.is_none() {
+    if locate(options, SqlitePipelineSide::Sink)?.is_none() {
         return Ok(());
     }
     let attempt = format!("forget pipeline {pipeline}");
@@ -239,7 +239,7 @@ fn forget(options: &SqliteOptions, pipeline: &PipelineId, seen: &PipelineRecord)
 
 fn claim_lane(options: &SqliteOptions, claim: &LaneClaim) -> Result<(LaneRecord, Connection)> {
     let attempt = &claim.to_string();
-    locate(options, SqliteRole::Sink)?;
+    locate(options, SqlitePipelineSide::Sink)?;
     make_file(options)?;
     let mut connection = connect(options, attempt)?;
     let transaction = connection

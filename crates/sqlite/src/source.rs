@@ -12,22 +12,24 @@ use std::time::Instant;
 use driftless_core::batch_pool::BatchPool;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{Checkpoint, PartitionId, Position};
-use driftless_core::source::{BoxedFuture, ChangeObserver, ChangeStream, Source, TailSpectator};
+use driftless_core::source::{
+    BoxedFuture, ChangeObserver, ChangeStream, ChangeStreamObserver, Source,
+};
 use parking_lot::{Mutex, MutexGuard};
 
 use crate::clock::now;
 use crate::event_table;
 use crate::file_watcher::{FileId, FileSignature};
-use crate::log_continuity::{EventLogContinuity, EventLogPosition, SeenEnd, judge};
-use crate::options::{SqliteOptions, SqliteRole};
+use crate::log_continuity::{EventLogContinuity, EventLogPosition, LastSeenLogEnd, judge};
+use crate::options::{SqliteOptions, SqlitePipelineSide};
 use crate::path_check::locate_early;
-use crate::reader::{FileReader, blocking, no_table};
+use crate::reader::{SqliteFileReader, blocking, no_table};
 use crate::stream::follow::EventLogFollower;
-use crate::stream::tail::SqliteTail;
+use crate::stream::tail::SqliteChangeStream;
 
 /// The state that a source shares with its tail.
 #[derive(Default)]
-pub(crate) struct SourceState {
+pub(crate) struct SqliteSourceState {
     pub(crate) generation: u64,
     /// Whether a position was lost. If so, the next call of `snapshot_position` starts a new generation of the log.
     pub(crate) lost: bool,
@@ -38,10 +40,10 @@ pub(crate) struct SourceState {
 }
 
 #[derive(Clone)]
-pub(crate) struct SourceHandle(Arc<Mutex<SourceState>>);
+pub(crate) struct SqliteSourceHandle(Arc<Mutex<SqliteSourceState>>);
 
-impl SourceHandle {
-    pub(crate) fn lock(&self) -> MutexGuard<'_, SourceState> {
+impl SqliteSourceHandle {
+    pub(crate) fn lock(&self) -> MutexGuard<'_, SqliteSourceState> {
         self.0.lock()
     }
 
@@ -58,24 +60,24 @@ impl SourceHandle {
 /// The log of one SQLite file as a source.
 pub struct SqliteSource {
     options: Arc<SqliteOptions>,
-    reader: Arc<FileReader>,
-    shared: SourceHandle,
+    reader: Arc<SqliteFileReader>,
+    shared: SqliteSourceHandle,
 }
 
 impl SqliteSource {
     /// Creates the source for the backend in `options.path`. The file may be missing now, but must exist when it is
     /// read.
     pub fn open(options: &SqliteOptions) -> Result<Self> {
-        locate_early(options, SqliteRole::Source)?;
-        let reader = FileReader::new(&options.file(), options.busy_timeout, false);
-        let shared = Arc::new(Mutex::new(SourceState {
+        locate_early(options, SqlitePipelineSide::Source)?;
+        let reader = SqliteFileReader::new(&options.file(), options.busy_timeout, false);
+        let shared = Arc::new(Mutex::new(SqliteSourceState {
             generation: 1,
-            ..SourceState::default()
+            ..SqliteSourceState::default()
         }));
         Ok(Self {
             options: Arc::new(options.clone()),
             reader: Arc::new(reader),
-            shared: SourceHandle(shared),
+            shared: SqliteSourceHandle(shared),
         })
     }
 }
@@ -93,7 +95,7 @@ fn parse(partition: &PartitionId) -> Option<(&str, u64)> {
     Some((file, generation.parse().ok()?))
 }
 
-fn head(reader: &FileReader, shared: &SourceHandle) -> Result<Checkpoint> {
+fn head(reader: &SqliteFileReader, shared: &SqliteSourceHandle) -> Result<Checkpoint> {
     let signature = reader.signature()?;
     let (known_cursor, known_generation) = {
         let state = shared.lock();
@@ -155,7 +157,7 @@ fn head(reader: &FileReader, shared: &SourceHandle) -> Result<Checkpoint> {
 }
 
 /// Returns the current end of the log as a position, which also holds the time of this read. Writes nothing.
-fn snapshot_position(reader: &FileReader, shared: &SourceHandle) -> Result<Checkpoint> {
+fn snapshot_position(reader: &SqliteFileReader, shared: &SqliteSourceHandle) -> Result<Checkpoint> {
     let wall = now();
     let (file, seen, last) = reader.read("find the start position in the log", |view| {
         if !view.has_kv {
@@ -163,7 +165,7 @@ fn snapshot_position(reader: &FileReader, shared: &SourceHandle) -> Result<Check
         }
         // If the log is empty, the first event to come has the id 1.
         let first = event_table::first(view)?.map_or(1, |event| event.id);
-        let seen = SeenEnd {
+        let seen = LastSeenLogEnd {
             at: wall,
             counter: view.inside.counter(),
             first: Some(first),
@@ -194,7 +196,10 @@ fn snapshot_position(reader: &FileReader, shared: &SourceHandle) -> Result<Check
 }
 
 /// Returns the sign that the file is older than the checkpoint `reached`, if it shows one. Blocks.
-pub(crate) fn rollback(reader: &FileReader, reached: &Checkpoint) -> Result<Option<&'static str>> {
+pub(crate) fn rollback(
+    reader: &SqliteFileReader,
+    reached: &Checkpoint,
+) -> Result<Option<&'static str>> {
     if let Some(counter) =
         driftless_core::polling_source::stamp(reached).and_then(|stamp| stamp.parse().ok())
     {
@@ -222,7 +227,7 @@ pub(crate) fn rollback(reader: &FileReader, reached: &Checkpoint) -> Result<Opti
 fn resume(
     from: &Checkpoint,
     file: FileId,
-    shared: &SourceHandle,
+    shared: &SqliteSourceHandle,
 ) -> Result<(u64, EventLogPosition)> {
     let newest = from
         .iter()
@@ -262,7 +267,7 @@ impl Source for SqliteSource {
     }
 
     fn spectate(&self) -> BoxedFuture<'_, Box<dyn ChangeObserver>> {
-        Box::pin(TailSpectator::open(self))
+        Box::pin(ChangeStreamObserver::open(self))
     }
 
     fn snapshot_position(&self) -> BoxedFuture<'_, Checkpoint> {
@@ -292,10 +297,11 @@ impl Source for SqliteSource {
                 Ok(follower)
             })
             .await?;
-            Ok(
-                Box::new(SqliteTail::start(follower, self.shared.clone(), pool)?)
-                    as Box<dyn ChangeStream>,
-            )
+            Ok(Box::new(SqliteChangeStream::start(
+                follower,
+                self.shared.clone(),
+                pool,
+            )?) as Box<dyn ChangeStream>)
         })
     }
 }

@@ -14,10 +14,10 @@ use rusqlite::types::ValueRef;
 
 use crate::errors::translate_error;
 use crate::key_range_page::{KeyRangePage, bounds_of};
-use crate::options::{SqliteOptions, SqliteRole};
+use crate::options::{SqliteOptions, SqlitePipelineSide};
 use crate::path_check::{locate, locate_early};
-use crate::reader::{FileReader, ReadTransaction, blocking, no_table};
-use crate::row_buffer::{RowBuffer, TextKey};
+use crate::reader::{ReadTransaction, SqliteFileReader, blocking, no_table};
+use crate::row_buffer::{RowBuffer, SqliteTextKey};
 
 /// LIMIT: samples per range when the table is divided. With this many, the sizes of the ranges differ by only some tens
 /// of percent.
@@ -26,15 +26,15 @@ const SAMPLES: i64 = 32;
 /// Reads the items of a SQLite backend: the rows of table `kv`.
 pub struct SqliteStore {
     options: Arc<SqliteOptions>,
-    role: SqliteRole,
+    role: SqlitePipelineSide,
     table: Arc<SourceTable>,
-    reader: Option<Arc<FileReader>>,
+    reader: Option<Arc<SqliteFileReader>>,
 }
 
 impl SqliteStore {
     /// Creates the store of the backend in `options.path`. The file may be missing now. A source's file must exist by
     /// the first read.
-    pub fn open(options: &SqliteOptions, role: SqliteRole) -> Result<Self> {
+    pub fn open(options: &SqliteOptions, role: SqlitePipelineSide) -> Result<Self> {
         let reader = locate_early(options, role)?.map(Arc::new);
         Ok(Self {
             options: Arc::new(options.clone()),
@@ -46,7 +46,7 @@ impl SqliteStore {
 
     /// Returns the reader of the file; `None` if the file of a sink is missing. Looks for the file again if it did not
     /// exist when the store was opened.
-    fn reader(&self) -> Result<Option<Arc<FileReader>>> {
+    fn reader(&self) -> Result<Option<Arc<SqliteFileReader>>> {
         match &self.reader {
             Some(reader) => Ok(Some(Arc::clone(reader))),
             None => Ok(locate(&self.options, self.role)?.map(Arc::new)),
@@ -68,8 +68,8 @@ impl SqliteStore {
             blocking(move || {
                 reader.read(attempt, |view| match (view.has_kv, role) {
                     (true, _) => f(view).map(Some),
-                    (false, SqliteRole::Sink) => Ok(None),
-                    (false, SqliteRole::Source) => Err(no_table(&reader)),
+                    (false, SqlitePipelineSide::Sink) => Ok(None),
+                    (false, SqlitePipelineSide::Source) => Err(no_table(&reader)),
                 })
             })
             .await
@@ -178,7 +178,7 @@ fn get(view: &ReadTransaction<'_>, keys: &[Vec<u8>]) -> Result<RowBuffer> {
     let mut statement = view.connection.prepare_cached(&sql).map_err(failed)?;
     let mut rows = RowBuffer::default();
     for key in keys {
-        let mut found = statement.query([TextKey(key)]).map_err(failed)?;
+        let mut found = statement.query([SqliteTextKey(key)]).map_err(failed)?;
         if let Some(row) = found.next().map_err(failed)? {
             rows.add(ATTEMPT, row)?;
         }

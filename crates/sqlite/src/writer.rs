@@ -21,7 +21,7 @@ use std::time::{Duration, Instant};
 use crossbeam_channel::{Receiver, Sender};
 use driftless_core::error::{Error, ErrorKind, Result};
 use driftless_core::failpoint;
-use driftless_core::ledger::CommitState;
+use driftless_core::ledger::CommitSequenceState;
 use driftless_core::model::{
     ChangeOp, ChangeSelection, Checkpoint, LaneClaim, LaneCommit, LaneRecord, PipelineId,
 };
@@ -37,7 +37,7 @@ use crate::errors::translate_error;
 use crate::file_watcher::{FileId, file_id};
 use crate::options::SqliteOptions;
 use crate::path_check::connect;
-use crate::row_buffer::TextKey;
+use crate::row_buffer::SqliteTextKey;
 use crate::{ledger, time_format};
 
 /// How long events are kept, here and by Teleport.
@@ -48,14 +48,14 @@ const TRIM_ROWS: u32 = 20_000;
 
 type WriteResultSender = oneshot::Sender<Result<()>>;
 
-enum WriterRequest {
+enum SqliteWriterRequest {
     Stage(Arc<ChangeSelection>, WriteResultSender),
     Commit(Arc<LaneCommit>, WriteResultSender),
 }
 
 /// The async side of a lane's writer: passes work to the lane's thread, and waits for its answers.
 pub(crate) struct SqliteWriter {
-    requests: Sender<WriterRequest>,
+    requests: Sender<SqliteWriterRequest>,
 }
 
 impl SqliteWriter {
@@ -68,7 +68,7 @@ impl SqliteWriter {
     ) -> Result<Self> {
         // LIMIT: the engine has at most `in_flight` commits under way; the rest is slack for retries.
         let (requests, inbox) = crossbeam_channel::bounded(8);
-        let writer = WriterThread {
+        let writer = SqliteWriterThread {
             file: file_id(&options.file()),
             options: Arc::clone(options),
             pipeline: claim.pipeline.clone(),
@@ -92,7 +92,7 @@ impl SqliteWriter {
 
     fn request(
         &self,
-        request: impl FnOnce(WriteResultSender) -> WriterRequest,
+        request: impl FnOnce(WriteResultSender) -> SqliteWriterRequest,
     ) -> BoxedFuture<'static, ()> {
         let (answer, wait) = oneshot::channel();
         let gone = || Error::bug("cannot write to a lane: its thread has ended");
@@ -111,16 +111,16 @@ impl SqliteWriter {
 
 impl SinkWriter for SqliteWriter {
     fn stage<'a>(&'a mut self, changes: &'a Arc<ChangeSelection>) -> BoxedFuture<'a, ()> {
-        self.request(|answer| WriterRequest::Stage(Arc::clone(changes), answer))
+        self.request(|answer| SqliteWriterRequest::Stage(Arc::clone(changes), answer))
     }
 
     fn commit(&mut self, commit: Arc<LaneCommit>) -> BoxedFuture<'static, ()> {
-        self.request(|answer| WriterRequest::Commit(commit, answer))
+        self.request(|answer| SqliteWriterRequest::Commit(commit, answer))
     }
 }
 
 /// The thread's side of a lane's writer.
-struct WriterThread {
+struct SqliteWriterThread {
     options: Arc<SqliteOptions>,
     pipeline: PipelineId,
     lane: u16,
@@ -138,14 +138,18 @@ struct WriterThread {
     trimmed: Option<Instant>,
 }
 
-impl WriterThread {
-    fn run(mut self, inbox: &Receiver<WriterRequest>) {
+impl SqliteWriterThread {
+    fn run(mut self, inbox: &Receiver<SqliteWriterRequest>) {
         // Dropping the connection at the end rolls back what is still open.
         for request in inbox {
             // Sending the answer fails only if the lane was stopped. Then no caller waits for it.
             match request {
-                WriterRequest::Stage(changes, answer) => drop(answer.send(self.stage(&changes))),
-                WriterRequest::Commit(commit, answer) => drop(answer.send(self.commit(&commit))),
+                SqliteWriterRequest::Stage(changes, answer) => {
+                    drop(answer.send(self.stage(&changes)))
+                }
+                SqliteWriterRequest::Commit(commit, answer) => {
+                    drop(answer.send(self.commit(&commit)))
+                }
             }
         }
     }
@@ -207,7 +211,7 @@ impl WriterThread {
             commit.number,
             self.highest_sent,
         )?;
-        if state == CommitState::Landed {
+        if state == CommitSequenceState::Landed {
             return self.execute("rollback");
         }
         self.apply(&commit.changes)?;
@@ -383,13 +387,13 @@ fn put(
              update set modified = excluded.modified, expires = excluded.expires, value = excluded.value, revision = \
              excluded.revision",
         )?
-        .execute(params![TextKey(key), modified, expires, value, revision])?;
+        .execute(params![SqliteTextKey(key), modified, expires, value, revision])?;
     if events {
         let mut event = connection.prepare_cached(EVENT)?;
         event.execute(params![
             "1",
             created,
-            TextKey(key),
+            SqliteTextKey(key),
             modified,
             expires,
             value,
@@ -408,12 +412,12 @@ fn delete(
 ) -> rusqlite::Result<()> {
     let there = connection
         .prepare_cached("delete from kv where key = ?1")?
-        .execute([TextKey(key)])?;
+        .execute([SqliteTextKey(key)])?;
     if events && there > 0 {
         connection.prepare_cached(EVENT)?.execute(params![
             "2",
             created,
-            TextKey(key),
+            SqliteTextKey(key),
             nanos,
             Null,
             Null,

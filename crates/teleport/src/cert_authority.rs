@@ -47,7 +47,7 @@ pub struct CertAuthority {
     /// When a rotation last began or ended.
     pub rotated_at: Option<Timestamp>,
     #[serde(skip)]
-    pub(crate) locations: Vec<KeyLocation>,
+    pub(crate) locations: Vec<PrivateKeyLocation>,
 }
 
 /// How the private keys of an authority are stored.
@@ -65,7 +65,7 @@ pub enum PrivateKeyStorage {
 
 /// Where one private key is.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum KeyLocation {
+pub(crate) enum PrivateKeyLocation {
     Backend,
     /// With the key's ARN.
     AwsKms(String),
@@ -76,7 +76,7 @@ pub(crate) enum KeyLocation {
     Unknown,
 }
 
-impl KeyLocation {
+impl PrivateKeyLocation {
     /// Reads the field of a private key, in base64. `is_raw` says that its type is that of a key in the backend.
     pub(crate) fn of(key: &str, is_raw: bool) -> Self {
         let key = BASE64_STANDARD.decode(key).unwrap_or_default();
@@ -110,7 +110,7 @@ impl CertAuthority {
             pins: pins(&resource["spec"]["active_keys"]["tls"]),
             keys: match locations[..] {
                 [] => PrivateKeyStorage::Missing,
-                _ if locations.contains(&KeyLocation::Backend) => PrivateKeyStorage::Stored,
+                _ if locations.contains(&PrivateKeyLocation::Backend) => PrivateKeyStorage::Stored,
                 _ => PrivateKeyStorage::Elsewhere,
             },
             rotation: rotation["phase"]
@@ -153,7 +153,7 @@ impl CertAuthority {
 }
 
 /// Returns where the active private keys of an authority are.
-pub(crate) fn keys(resource: &Value) -> Vec<KeyLocation> {
+pub(crate) fn keys(resource: &Value) -> Vec<PrivateKeyLocation> {
     let location = |pair: &Value| {
         let key = pair["key"]
             .as_str()
@@ -164,7 +164,7 @@ pub(crate) fn keys(resource: &Value) -> Vec<KeyLocation> {
         let is_raw = ["key_type", "private_key_type"]
             .iter()
             .all(|name| pair[name].as_u64().unwrap_or(0) == 0);
-        Some(KeyLocation::of(key, is_raw))
+        Some(PrivateKeyLocation::of(key, is_raw))
     };
     let pairs = ["tls", "ssh", "jwt"]
         .into_iter()

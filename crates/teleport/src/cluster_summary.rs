@@ -18,7 +18,7 @@ use serde_json::Value;
 use uuid::Uuid;
 
 use crate::cert_authority::{CertAuthority, PrivateKeyStorage};
-use crate::change_freeze::WritingRole;
+use crate::change_freeze::RoleWithWriteAccess;
 use crate::filter::item_classes;
 use crate::resource_name;
 use crate::vital_items::{NAME, NEEDED, VitalItemSet};
@@ -276,13 +276,13 @@ pub async fn read_vitals(
 pub async fn writing_roles(
     store: &dyn RowStore,
     bodies: &dyn ItemBodyEditor,
-) -> Result<Vec<WritingRole>> {
-    Ok(
-        resources(store, bodies, &["/roles/"], |role| WritingRole::of(&role))
-            .await?
-            .into_values()
-            .collect(),
-    )
+) -> Result<Vec<RoleWithWriteAccess>> {
+    Ok(resources(store, bodies, &["/roles/"], |role| {
+        RoleWithWriteAccess::of(&role)
+    })
+    .await?
+    .into_values()
+    .collect())
 }
 
 /// Returns what `pick` makes of each resource below `prefixes`.

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use driftless_core::convert::ItemCodec;
-use driftless_core::damage_policy::{DamagePolicy, ItemWeight, RollbackPolicy, VitalItems};
+use driftless_core::damage_policy::{DamagePolicy, ItemImportance, RollbackLossPolicy, VitalItems};
 use driftless_core::error::Result;
 use driftless_core::model::RowChange;
 
@@ -16,13 +16,13 @@ use crate::resource_name::{self, ResourceAuthor};
 use crate::{cert_authority, vital_items};
 
 /// The policy for a cluster's state.
-pub struct ClusterPolicy {
+pub struct ClusterDamagePolicy {
     source: Arc<dyn ItemCodec>,
     sink: Arc<dyn ItemCodec>,
     more_kinds: Vec<String>,
 }
 
-impl ClusterPolicy {
+impl ClusterDamagePolicy {
     /// Creates the policy. It also counts `more_kinds`: names of kinds, or prefixes of keys, which begin with `/`.
     pub fn new([source, sink]: [Arc<dyn ItemCodec>; 2], more_kinds: Vec<String>) -> Self {
         Self {
@@ -51,7 +51,7 @@ fn guarded_class(key: &[u8]) -> Option<&'static str> {
         .guarded
 }
 
-impl DamagePolicy for ClusterPolicy {
+impl DamagePolicy for ClusterDamagePolicy {
     fn class<'a>(&'a self, row: RowChange<'a>) -> Option<&'a str> {
         let counted = guarded_class(row.key).or(self.configured_kind(row.key));
         counted.or_else(
@@ -68,10 +68,10 @@ impl DamagePolicy for ClusterPolicy {
             || self.more_kinds.iter().any(|kind| kind == class)
     }
 
-    fn weight(&self, row: RowChange<'_>, from_sink: bool) -> Option<ItemWeight> {
+    fn weight(&self, row: RowChange<'_>, from_sink: bool) -> Option<ItemImportance> {
         let codec = self.side(from_sink);
         let Ok(expires @ (None | Some(false))) = codec.expires(row) else {
-            return Some(ItemWeight::Void);
+            return Some(ItemImportance::Void);
         };
 
         let is_configured = self.configured_kind(row.key).is_some();
@@ -83,7 +83,7 @@ impl DamagePolicy for ClusterPolicy {
                     .ok()
                     .and_then(|value| ResourceAuthor::of(&vital_items::resource(&value)))
                 {
-                    None => return Some(ItemWeight::Void),
+                    None => return Some(ItemImportance::Void),
                     Some(ResourceAuthor::Person) => true,
                     Some(ResourceAuthor::Directory | ResourceAuthor::Discovery) => is_configured,
                     Some(ResourceAuthor::Bot | ResourceAuthor::System) => false,
@@ -92,9 +92,9 @@ impl DamagePolicy for ClusterPolicy {
             None => is_configured,
         };
         expires.and(Some(if is_counted {
-            ItemWeight::Counted
+            ItemImportance::Counted
         } else {
-            ItemWeight::Uncounted
+            ItemImportance::Uncounted
         }))
     }
 
@@ -121,7 +121,7 @@ impl DamagePolicy for ClusterPolicy {
         })
     }
 
-    fn rollback_policy(&self) -> Option<&dyn RollbackPolicy> {
+    fn rollback_policy(&self) -> Option<&dyn RollbackLossPolicy> {
         (!self.source.is_sliced()).then_some(self)
     }
 
@@ -156,7 +156,7 @@ impl DamagePolicy for ClusterPolicy {
     }
 }
 
-impl RollbackPolicy for ClusterPolicy {
+impl RollbackLossPolicy for ClusterDamagePolicy {
     fn is_lasting(&self, row: RowChange<'_>, from_sink: bool) -> bool {
         // A lock that only the source has is most likely a new one, and must arrive.
         if self.is_revocation(row.key) {

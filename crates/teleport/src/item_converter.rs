@@ -18,7 +18,7 @@
 use std::sync::Arc;
 
 use driftless_core::convert::{
-    ConversionResult, ItemCodec, RowConverter, UnstorableReason, same_item,
+    ItemCodec, RowConversionResult, RowConverter, UnstorableReason, same_item,
 };
 use driftless_core::error::Result;
 use driftless_core::model::{RowChange, UnixMicros};
@@ -58,24 +58,24 @@ impl RowConverter for ItemConverter {
         row: RowChange<'_>,
         now: UnixMicros,
         out: &mut Vec<u8>,
-    ) -> Result<ConversionResult> {
+    ) -> Result<RowConversionResult> {
         if self.same_backend {
             if self.source.expired(row, now)? {
-                return Ok(ConversionResult::Delete);
+                return Ok(RowConversionResult::Delete);
             }
             return Ok(self
                 .left_out(row)?
-                .map_or(ConversionResult::AsIs, ConversionResult::LeaveOut));
+                .map_or(RowConversionResult::AsIs, RowConversionResult::LeaveOut));
         }
         let item = self.source.item(row)?;
         if item.expired(now) {
-            return Ok(ConversionResult::Delete);
+            return Ok(RowConversionResult::Delete);
         }
         if let Some(why) = self.sink.left_out(row.key, &item)? {
-            return Ok(ConversionResult::LeaveOut(why));
+            return Ok(RowConversionResult::LeaveOut(why));
         }
         self.sink.encode(row, &item, now, out)?;
-        Ok(ConversionResult::Body)
+        Ok(RowConversionResult::Body)
     }
 
     fn fill(&self, older: RowChange<'_>, patch: RowChange<'_>, out: &mut Vec<u8>) -> Result<bool> {

@@ -15,7 +15,7 @@ use driftless_core::convert::ItemCodec;
 use driftless_core::error::{Error, ErrorKind, Result};
 use driftless_core::live_cluster_guard::{CheckpointEdit, LiveClusterGuard};
 use driftless_core::model::{
-    BackendItem, ChangeBatch, ChangeOp, Checkpoint, CheckpointEntry, PartitionId, PipelineId,
+    BackendItem, ChangeBatch, ChangeOp, Checkpoint, CheckpointMarker, PartitionId, PipelineId,
     PipelineRecord, Position, TopicPartition, UnixMicros, time,
 };
 use driftless_core::page_reader::PageReader;
@@ -124,7 +124,7 @@ pub struct ClusterStore {
     pub codec: Arc<dyn ItemCodec>,
 }
 
-/// What a [`ClusterGuard`] reads.
+/// What a [`RunningClusterDetector`] reads.
 pub struct GuardedStore {
     /// The pipeline that writes to the destination.
     pub pipeline: PipelineId,
@@ -141,7 +141,7 @@ pub struct GuardedStore {
 }
 
 /// Detects a running cluster on the destination of one pipeline.
-pub struct ClusterGuard {
+pub struct RunningClusterDetector {
     watched: GuardedStore,
     /// Decodes the rows that the pipeline copies.
     source_codec: Option<Arc<dyn ItemCodec>>,
@@ -150,7 +150,7 @@ pub struct ClusterGuard {
     range: Mutex<OnceLock<ScanRange>>,
 }
 
-impl ClusterGuard {
+impl RunningClusterDetector {
     /// Creates a guard. `source_codec` decodes the rows that the pipeline copies, if heartbeats count.
     pub fn new(watched: GuardedStore, source_codec: Option<Arc<dyn ItemCodec>>) -> Self {
         Self {
@@ -169,7 +169,7 @@ impl ClusterGuard {
             let until = position
                 .boundary()
                 .and_then(|at| std::str::from_utf8(at).ok()?.parse().ok());
-            if let (CheckpointEntry::Heartbeat(server), Some(until)) = (entry, until) {
+            if let (CheckpointMarker::Heartbeat(server), Some(until)) = (entry, until) {
                 seen.learn(server, until);
             }
         }
@@ -346,7 +346,7 @@ fn name(heartbeat: &ServerHeartbeat) -> String {
     }
 }
 
-impl LiveClusterGuard for ClusterGuard {
+impl LiveClusterGuard for RunningClusterDetector {
     /// The error is transient if the guard needs the source's heartbeats to decide, and the source does not answer.
     fn before_claim<'a>(&'a self, record: Option<&'a PipelineRecord>) -> BoxedFuture<'a, ()> {
         self.recall(record);
@@ -396,8 +396,8 @@ impl LiveClusterGuard for ClusterGuard {
         let newest = seen.source.values().max().copied().unwrap_or_default();
         seen.source
             .retain(|_, until| *until + 2 * HEARTBEAT_TTL > newest);
-        let is_gone = |name: &&PartitionId| match CheckpointEntry::of(name) {
-            Some(CheckpointEntry::Heartbeat(server)) => !seen.source.contains_key(server),
+        let is_gone = |name: &&PartitionId| match CheckpointMarker::of(name) {
+            Some(CheckpointMarker::Heartbeat(server)) => !seen.source.contains_key(server),
             _ => false,
         };
         let forget: Vec<_> = routed
@@ -409,7 +409,7 @@ impl LiveClusterGuard for ClusterGuard {
         // Pad each time to sixteen digits, so that a later time is also a later position.
         let entries = seen.source.iter().map(|(server, until)| {
             (
-                CheckpointEntry::Heartbeat(server).id(),
+                CheckpointMarker::Heartbeat(server).id(),
                 Position::at(format!("{until:016}")),
             )
         });

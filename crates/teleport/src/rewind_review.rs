@@ -14,13 +14,13 @@ use serde_json::Value;
 
 use crate::catalog::{AccessEffect, part_of_user, resource_at, user_key};
 use crate::cert_authority::{CertAuthority, trusted_keys};
-use crate::change_freeze::WritingRole;
+use crate::change_freeze::RoleWithWriteAccess;
 use crate::resource_name::name;
 use crate::vital_items::{self, NAME, authority_type, private_keys, resource};
 
 /// Which version of some items a cluster gets when it goes back.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum VersionChoice {
+pub enum RewindVersionChoice {
     /// That of the chosen time.
     Earlier,
     /// The newest one.
@@ -31,9 +31,9 @@ pub enum VersionChoice {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RewindChoices {
     /// Needed if the keys of an authority have changed since.
-    pub ca_keys: Option<VersionChoice>,
+    pub ca_keys: Option<RewindVersionChoice>,
     /// Needed if the newer locks shut out every administrator. Otherwise they are kept by default.
-    pub locks: Option<VersionChoice>,
+    pub locks: Option<RewindVersionChoice>,
     /// Keep nothing from later, as a downgrade needs.
     pub exact: bool,
 }
@@ -111,7 +111,8 @@ impl RewindComparison {
 
         match resource_at(row.key).map(|found| (found.kind_name, found.name)) {
             Some(("role", _)) => {
-                let role = WritingRole::of(&resource(&value)).filter(|role| role.may_unlock);
+                let role =
+                    RoleWithWriteAccess::of(&resource(&value)).filter(|role| role.may_unlock);
                 self.admin_roles.extend(role.map(|role| role.name));
             }
             Some(("user", Some(user))) if bot(row.key).is_none() && !user.starts_with('@') => {
@@ -253,12 +254,13 @@ impl RewindComparison {
         for (key, item) in &self.candidates {
             let (is_wanted, list) = match access(key) {
                 Some(AccessEffect::Revokes) => (
-                    choices.locks != Some(VersionChoice::Earlier) || !key.starts_with(b"/locks/"),
+                    choices.locks != Some(RewindVersionChoice::Earlier)
+                        || !key.starts_with(b"/locks/"),
                     &mut found.kept_locks,
                 ),
                 Some(_) => (self.keeps_private_keys(key), &mut found.kept_keys),
                 None => (
-                    choices.ca_keys == Some(VersionChoice::Later),
+                    choices.ca_keys == Some(RewindVersionChoice::Later),
                     &mut found.kept_keys,
                 ),
             };

@@ -13,7 +13,7 @@ use driftless_core::page_reader::{any_row, each_row};
 use crate::catalog::resource_at;
 use crate::cert_authority::{CertAuthority, PrivateKeyStorage};
 use crate::filter::rules::FilterRules;
-use crate::filter::unmatched_fields::MissingFields;
+use crate::filter::unmatched_fields::UnmatchedReplaceRules;
 use crate::filter::{FilterDecision, ItemFilter};
 use crate::live_cluster_guard::ClusterStore;
 use crate::{resource_name, vital_items};
@@ -21,7 +21,7 @@ use crate::{resource_name, vital_items};
 /// What is known so far. Takes the destination's rows first, and then those of the history.
 pub struct TestClusterComparison {
     filter: ItemFilter,
-    fields: MissingFields,
+    fields: UnmatchedReplaceRules,
     of_destination: BTreeSet<String>,
     of_history: BTreeSet<String>,
     /// The destination's keys that the snapshot lacks, and whether a change names each.
@@ -37,7 +37,7 @@ impl TestClusterComparison {
         let (of_destination, of_history, extra) = Default::default();
         Ok(Self {
             filter: ItemFilter::new(rules)?,
-            fields: MissingFields::new(rules),
+            fields: UnmatchedReplaceRules::new(rules),
             of_destination,
             of_history,
             extra,

@@ -22,7 +22,7 @@ use crate::vital_items::resource;
 pub type ClusterItems = BTreeMap<Vec<u8>, BackendItem>;
 
 /// A resource as `tctl create -f` takes it.
-pub struct ResourceDocument {
+pub struct TctlResourceDocument {
     /// Its name, without secrets.
     pub name: String,
     /// All of it.
@@ -47,7 +47,7 @@ pub enum UndoRemedy {
 #[derive(Default)]
 pub struct UndoPlan {
     /// What to create, in this order.
-    pub documents: Vec<ResourceDocument>,
+    pub documents: Vec<TctlResourceDocument>,
     /// The other items that were deleted or changed, by their names.
     pub remedies: Vec<(String, UndoRemedy)>,
     /// The items that only the later state has. They stay.
@@ -166,7 +166,7 @@ impl UndoPlan {
             (Some(found), _) => match found.kind.stage {
                 Some(stage) => {
                     let is_secret = !is_public(key);
-                    return self.documents.push(ResourceDocument {
+                    return self.documents.push(TctlResourceDocument {
                         name,
                         value,
                         is_secret,

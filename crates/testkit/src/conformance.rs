@@ -12,13 +12,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use driftless_core::batch_pool::BatchPool;
-use driftless_core::control_record::ControlStore;
-use driftless_core::endpoint::{EndpointSettings, PipelineOptions, SourceManagement};
+use driftless_core::control_record::ControlRecordStore;
+use driftless_core::endpoint::{EndpointSettings, PipelineOptions, SourceSetupPermissions};
 use driftless_core::error::{ErrorKind, Result};
 use driftless_core::model::{
     ChangeBatch, ChangeOp, ChangeSelection, Checkpoint, LaneClaim, LaneCommit, LaneRecord, OwnerId,
-    PartitionId, PipelineId, PipelineRecord, PipelineScope, Position, PositionStepping,
-    SourceTable,
+    PartitionId, PipelineId, PipelineRecord, Position, PositionDerivation, SourceTable,
+    StoredPipelineSettings,
 };
 use driftless_core::sink::{Sink, SinkWriter};
 use driftless_core::source::{ChangeStream, Source};
@@ -51,7 +51,7 @@ pub struct ConformanceRig {
     pub sink: Arc<dyn Sink>,
     pub sink_store: Arc<dyn RowStore>,
     /// `None` if the sink cannot be promoted.
-    pub control: Option<Arc<dyn ControlStore>>,
+    pub control: Option<Arc<dyn ControlRecordStore>>,
     /// The pipeline's name. It must be unique where several sinks store their pipeline records together.
     pub pipeline: PipelineId,
     /// Commits these writes as one transaction at the source, with the backend's own tools.
@@ -103,7 +103,7 @@ impl ConformanceRig {
         batch.begin(
             &PartitionId::new("!row"),
             Position::Start,
-            PositionStepping::Key,
+            PositionDerivation::Key,
         );
         let batch = self
             .store
@@ -120,7 +120,7 @@ impl ConformanceRig {
         batch.begin(
             &PartitionId::new("!row"),
             Position::Start,
-            PositionStepping::Key,
+            PositionDerivation::Key,
         );
         let index = batch.table(&self.table().await);
         batch.push(ChangeOp::Delete, false, index, &self.key(key), b"", 0);
@@ -143,7 +143,7 @@ impl ConformanceRig {
         lane: u16,
         seen_epoch: Option<u64>,
     ) -> Result<(LaneRecord, Box<dyn SinkWriter>)> {
-        let scope = PipelineScope {
+        let scope = StoredPipelineSettings {
             layout: "conformance".into(),
             extent: "all".into(),
             lanes,
@@ -224,7 +224,7 @@ pub fn pipeline_options<'a>(
         memory: 16 << 20,
         parallel: 1,
         max_retained: 0,
-        manage: SourceManagement {
+        manage: SourceSetupPermissions {
             slot: false,
             publication: false,
             stream: false,
@@ -247,7 +247,7 @@ async fn all(store: &dyn RowStore, kind: RowKind) -> RowMap {
             page.begin(
                 &PartitionId::new("!scan"),
                 after.clone(),
-                PositionStepping::Key,
+                PositionDerivation::Key,
             );
             let page = store.scan(&range, &after, page, 512).await.unwrap();
             for row in page.rows() {
@@ -549,7 +549,7 @@ pub async fn a_scan_resumes_after_any_key(rig: ConformanceRig) {
         page.begin(
             &PartitionId::new("!scan"),
             after.clone(),
-            PositionStepping::Key,
+            PositionDerivation::Key,
         );
         let page = rig.store.scan(&range, &after, page, 1 << 20).await.unwrap();
         assert_eq!(page.row(0).key, first.as_bytes(), "after {after}");
@@ -598,7 +598,7 @@ pub async fn body_roundtrips_bit_for_bit(rig: ConformanceRig) {
         page.begin(
             &PartitionId::new("!scan"),
             Position::Start,
-            PositionStepping::Key,
+            PositionDerivation::Key,
         );
         rows.push(Arc::new(
             rig.store
@@ -989,7 +989,7 @@ pub async fn a_keepalive_of_an_older_epoch_changes_nothing(rig: ConformanceRig) 
 
 pub async fn a_takeover_is_refused_if_the_idle_lane_has_moved(rig: ConformanceRig) {
     let (taken, mut writer) = rig.claim(1, 0, None).await.unwrap();
-    let scope = PipelineScope {
+    let scope = StoredPipelineSettings {
         layout: "conformance".into(),
         extent: "all".into(),
         lanes: 1,
@@ -1156,7 +1156,7 @@ pub async fn only_one_of_two_concurrent_new_pipelines_gets_the_sink(rig: Conform
             pipeline: PipelineId::new(format!("{}-{name}-{round}", rig.pipeline)),
             lane: 0,
             owner: OwnerId("test".into()),
-            scope: PipelineScope {
+            scope: StoredPipelineSettings {
                 layout: "conformance".into(),
                 extent: "all".into(),
                 lanes: 1,

@@ -4,11 +4,11 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 use driftless_lifecycle::TimelineName;
-use driftless_teleport::rewind_review::{RewindChoices, VersionChoice};
+use driftless_teleport::rewind_review::{RewindChoices, RewindVersionChoice};
 
 /// Where the history comes from: the journal of a configuration, or a backup.
 #[derive(Clone, Debug, Args)]
-pub(crate) struct ArchiveArgs {
+pub(crate) struct HistorySourceArgs {
     /// Which configuration.
     #[command(flatten)]
     pub target: super::ConfigArgs,
@@ -41,25 +41,25 @@ pub(crate) struct TimelineArg {
 
 /// What an earlier state keeps from later.
 #[derive(Clone, Copy, Debug, Args)]
-pub(crate) struct ChoiceArgs {
+pub(crate) struct RewindChoiceArgs {
     /// If the keys of an authority have changed since that time: which ones the cluster gets
     #[arg(long, value_name = "earlier|later", value_parser = choice)]
-    ca_keys: Option<VersionChoice>,
+    ca_keys: Option<RewindVersionChoice>,
     /// Which locks the cluster gets; by default the later ones too, unless they shut out every administrator
     #[arg(long, value_name = "earlier|later", value_parser = choice)]
-    locks: Option<VersionChoice>,
+    locks: Option<RewindVersionChoice>,
     /// Keep nothing from after that time, as a downgrade needs
     #[arg(long, conflicts_with_all = ["ca_keys", "locks"])]
     exact: bool,
 }
 
-impl From<ChoiceArgs> for RewindChoices {
+impl From<RewindChoiceArgs> for RewindChoices {
     fn from(
-        ChoiceArgs {
+        RewindChoiceArgs {
             ca_keys,
             locks,
             exact,
-        }: ChoiceArgs,
+        }: RewindChoiceArgs,
     ) -> Self {
         Self {
             ca_keys,
@@ -69,10 +69,10 @@ impl From<ChoiceArgs> for RewindChoices {
     }
 }
 
-fn choice(text: &str) -> Result<VersionChoice, &'static str> {
+fn choice(text: &str) -> Result<RewindVersionChoice, &'static str> {
     match text {
-        "earlier" => Ok(VersionChoice::Earlier),
-        "later" => Ok(VersionChoice::Later),
+        "earlier" => Ok(RewindVersionChoice::Earlier),
+        "later" => Ok(RewindVersionChoice::Later),
         _ => Err("it must be `earlier` or `later`"),
     }
 }
@@ -98,12 +98,12 @@ pub(crate) struct BackupArgs {
 #[derive(Clone, Debug, Subcommand)]
 pub(crate) enum BackupCommand {
     /// List the snapshots, and say how far the backup reaches
-    Ls(ArchiveArgs),
+    Ls(HistorySourceArgs),
     /// Check every object, and with --identity its contents; exit code 4 if any is missing or damaged
     Verify {
         /// Which backup.
         #[command(flatten)]
-        archive: ArchiveArgs,
+        archive: HistorySourceArgs,
         /// Check only what restores this time and later ones, such as 7d
         #[arg(long, value_name = "TIME")]
         since: Option<String>,
@@ -112,7 +112,7 @@ pub(crate) enum BackupCommand {
     Prune {
         /// Which backup.
         #[command(flatten)]
-        archive: ArchiveArgs,
+        archive: HistorySourceArgs,
         /// Keep every recovery point of this period, such as 30d
         #[arg(long, value_name = "DURATION")]
         keep_within: String,

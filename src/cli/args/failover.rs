@@ -8,14 +8,14 @@ use driftless_core::endpoint::PipelineSide;
 use driftless_core::yaml::units;
 use jiff::Timestamp;
 
-use super::{AssumeYes, ConfigArgs, SidesArgs};
+use super::{AssumeYes, ConfigArgs, ConfigOrUrisArgs};
 
 /// Options of `promote`.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct PromoteArgs {
     /// Which pipelines.
     #[command(flatten)]
-    pub sides: SidesArgs,
+    pub sides: ConfigOrUrisArgs,
     /// Change nothing: say what would happen, and exit as the promotion would without a terminal
     #[arg(long)]
     pub dry_run: bool,
@@ -39,7 +39,7 @@ pub(crate) struct PromoteArgs {
     pub identity: Option<PathBuf>,
     /// What that state keeps from later.
     #[command(flatten)]
-    pub choices: super::backup::ChoiceArgs,
+    pub choices: super::backup::RewindChoiceArgs,
     /// Apply the changes that the brake holds; with --at, those up to that time
     #[arg(long)]
     pub accept_held: bool,
@@ -84,7 +84,7 @@ fn moment(text: &str) -> Result<Timestamp, String> {
 pub(crate) struct ResumeArgs {
     /// Which pipelines.
     #[command(flatten)]
-    pub sides: SidesArgs,
+    pub sides: ConfigOrUrisArgs,
     /// Accept even changes that leave no cluster, or another one
     #[arg(long)]
     pub replace_copy: bool,
@@ -98,7 +98,7 @@ pub(crate) struct ResumeArgs {
 pub(crate) struct FailbackArgs {
     /// Which pipelines.
     #[command(flatten)]
-    pub sides: SidesArgs,
+    pub sides: ConfigOrUrisArgs,
     /// Overwrite the old backend even if it holds another cluster, or much that the live one has lost; create it if it is gone
     #[arg(long)]
     pub replace_copy: bool,
@@ -112,7 +112,7 @@ pub(crate) struct FailbackArgs {
 pub(crate) struct ForgetArgs {
     /// Which pipelines.
     #[command(flatten)]
-    pub sides: SidesArgs,
+    pub sides: ConfigOrUrisArgs,
     /// Remove only the slot and the publication at a PostgreSQL source; checkpoints and journal stay
     #[arg(long)]
     pub slot_only: bool,
@@ -126,7 +126,7 @@ pub(crate) struct ForgetArgs {
 pub(crate) struct DrillArgs {
     /// Which configuration, or which backup.
     #[command(flatten)]
-    pub archive: super::ArchiveArgs,
+    pub archive: super::HistorySourceArgs,
     /// The `teleport` program to start; the one in PATH by default
     #[arg(
         long,

@@ -2,7 +2,7 @@
 
 use clap::Args;
 
-use super::{ArchiveArgs, TimelineArg};
+use super::{HistorySourceArgs, TimelineArg};
 
 /// Options of `history`.
 #[derive(Clone, Debug, Args)]
@@ -13,7 +13,7 @@ Example: driftless history --since 1h role/dev --diff")]
 pub(crate) struct HistoryArgs {
     /// Which history.
     #[command(flatten)]
-    pub archive: ArchiveArgs,
+    pub archive: HistorySourceArgs,
     /// Which timeline.
     #[command(flatten)]
     pub timeline: TimelineArg,
@@ -41,7 +41,7 @@ Example: driftless show --changed --at 10m --with-secrets | tctl create -f")]
 pub(crate) struct ShowArgs {
     /// Which history.
     #[command(flatten)]
-    pub archive: ArchiveArgs,
+    pub archive: HistorySourceArgs,
     /// Which timeline.
     #[command(flatten)]
     pub timeline: TimelineArg,

@@ -14,7 +14,7 @@ mod backup;
 mod failover;
 mod history;
 
-pub(crate) use self::backup::{ArchiveArgs, BackupArgs, BackupCommand, TimelineArg};
+pub(crate) use self::backup::{BackupArgs, BackupCommand, HistorySourceArgs, TimelineArg};
 pub(crate) use self::failover::{
     DrillArgs, FailbackArgs, ForgetArgs, GateArgs, PromoteArgs, ResumeArgs,
 };
@@ -106,7 +106,7 @@ pub(crate) struct Cli {
     pub output: OutputArgs,
     /// Lets `-c` come before the command. clap passes the value on to the command's own [`ConfigArgs`].
     #[command(flatten)]
-    _config: ConfigFile,
+    _config: ConfigFileArg,
 }
 
 impl Cli {
@@ -132,7 +132,7 @@ impl Cli {
 
 /// The option `-c`.
 #[derive(Clone, Debug, Args)]
-pub(crate) struct ConfigFile {
+pub(crate) struct ConfigFileArg {
     /// Configuration file [default: /etc/driftless/clone.yaml]
     #[arg(
         short = 'c',
@@ -144,7 +144,7 @@ pub(crate) struct ConfigFile {
     pub given: Option<PathBuf>,
 }
 
-impl ConfigFile {
+impl ConfigFileArg {
     pub(crate) fn path(&self) -> &Path {
         self.given.as_deref().unwrap_or(Path::new(DEFAULT_CONFIG))
     }
@@ -186,7 +186,7 @@ pub(crate) enum LogFormat {
 pub(crate) struct ConfigArgs {
     /// Which file.
     #[command(flatten)]
-    pub config: ConfigFile,
+    pub config: ConfigFileArg,
     /// Only the pipeline of this name; may be given several times
     #[arg(short, long = "pipeline", global = true, value_name = "NAME")]
     pub pipelines: Vec<String>,
@@ -194,7 +194,7 @@ pub(crate) struct ConfigArgs {
 
 /// A configuration file, or the two sides of one pipeline.
 #[derive(Clone, Debug, Args)]
-pub(crate) struct SidesArgs {
+pub(crate) struct ConfigOrUrisArgs {
     /// Which configuration, if there are no URIs.
     #[command(flatten)]
     pub target: ConfigArgs,
@@ -230,7 +230,7 @@ Continues an interrupted `clone`. Refuses a destination that holds data which th
 configuration sets `force: true`. Also refuses a replica to which others have added items since the last `clone`. Needs \
 no replication slot, publication or `wal_level = logical` at the source.\n\n\
 With --json the last line is {\"event\":\"done\",\"items\":…,\"bytes\":…,\"seconds\":…,…}.")]
-    Clone(FollowArgs),
+    Clone(ReplicationArgs),
     /// Copy if needed, then follow every change until stopped
     #[command(
         after_help = "On SIGTERM or Ctrl-C, driftless finishes the writes in progress and exits with 0. A second \
@@ -239,7 +239,7 @@ With --json the last line is {\"event\":\"done\",\"items\":…,\"bytes\":…,\"s
                             for ten seconds. Serves /metrics, /livez, /readyz and /status.json at `listen` \
                             (127.0.0.1:9464)."
     )]
-    Run(FollowArgs),
+    Run(ReplicationArgs),
     /// Make a backup now, or list and verify backups
     Backup(BackupArgs),
     /// Replay past changes, for example into a test cluster
@@ -394,7 +394,7 @@ pub(crate) struct InitArgs {
     pub reverse: bool,
     /// Which configuration to reverse.
     #[command(flatten)]
-    pub config: ConfigFile,
+    pub config: ConfigFileArg,
     /// Reverse only the pipeline of this name; may be given several times
     #[arg(short, long = "pipeline", value_name = "NAME", conflicts_with_all = ["teleport_config", "helm_values"])]
     pub pipelines: Vec<String>,
@@ -424,10 +424,10 @@ pub(crate) struct OverwriteArgs {
 
 /// Options of `clone` and `run`.
 #[derive(Clone, Debug, Args)]
-pub(crate) struct FollowArgs {
+pub(crate) struct ReplicationArgs {
     /// Which pipelines.
     #[command(flatten)]
-    pub sides: SidesArgs,
+    pub sides: ConfigOrUrisArgs,
     /// Take the pipeline over from its current owner at once, instead of standing by
     #[arg(long)]
     pub takeover: bool,
@@ -445,7 +445,7 @@ pub(crate) struct FollowArgs {
 pub(crate) struct ReplayArgs {
     /// Which history.
     #[command(flatten)]
-    pub archive: ArchiveArgs,
+    pub archive: HistorySourceArgs,
     /// Which timeline.
     #[command(flatten)]
     pub timeline: TimelineArg,
@@ -483,7 +483,7 @@ pub(crate) struct ReplayArgs {
 pub(crate) struct RestoreArgs {
     /// Which history.
     #[command(flatten)]
-    pub archive: ArchiveArgs,
+    pub archive: HistorySourceArgs,
     /// Which timeline.
     #[command(flatten)]
     pub timeline: TimelineArg,
@@ -510,7 +510,7 @@ pub(crate) struct RestoreArgs {
     pub skip_state: bool,
     /// What the state keeps from later.
     #[command(flatten)]
-    pub choices: backup::ChoiceArgs,
+    pub choices: backup::RewindChoiceArgs,
     /// Change nothing: read and review the state, and say what would be written where
     #[arg(long)]
     pub dry_run: bool,
@@ -530,7 +530,7 @@ pub(crate) struct RestoreArgs {
 pub(crate) struct VerifyArgs {
     /// Which pipelines.
     #[command(flatten)]
-    pub sides: SidesArgs,
+    pub sides: ConfigOrUrisArgs,
     /// Make the destination equal to the source where they differ
     #[arg(long)]
     pub repair: bool,
@@ -557,7 +557,7 @@ pub(crate) struct VerifyArgs {
 pub(crate) struct StatusArgs {
     /// Which pipelines.
     #[command(flatten)]
-    pub sides: SidesArgs,
+    pub sides: ConfigOrUrisArgs,
     /// Refresh every second until stopped
     #[arg(short, long)]
     pub watch: bool,
@@ -571,7 +571,7 @@ pub(crate) struct StatusArgs {
 pub(crate) struct CheckArgs {
     /// Which pipelines.
     #[command(flatten)]
-    pub sides: SidesArgs,
+    pub sides: ConfigOrUrisArgs,
     /// Print the minimal IAM policy of driftless, and that of the auth servers; connects to nothing
     #[arg(long)]
     pub print_iam: bool,

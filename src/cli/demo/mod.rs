@@ -20,7 +20,7 @@ use tempfile::TempDir;
 use tokio::process::{Child, Command};
 
 use self::cluster::{DemoCluster, ROLE};
-use crate::cli::exit::ProgramExit;
+use crate::cli::exit::ProgramExitCode;
 use crate::cli::print::{ResultPrinter, number};
 use crate::cli::{args, signals};
 use crate::commands::init::save;
@@ -32,7 +32,10 @@ use crate::{PipelineState, PipelineStatus};
 /// LIMIT: how long one step may take. Each takes a second or two, unless the disk is very slow.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-pub(super) async fn run(options: &args::DemoArgs, printer: ResultPrinter) -> Result<ProgramExit> {
+pub(super) async fn run(
+    options: &args::DemoArgs,
+    printer: ResultPrinter,
+) -> Result<ProgramExitCode> {
     let stop = signals::listen_quietly()?;
     let temporary = TempDir::with_prefix("demo-").map_err(failed)?;
     let folder =
@@ -62,8 +65,8 @@ pub(super) async fn run(options: &args::DemoArgs, printer: ResultPrinter) -> Res
     let mut hangup = signals::hangup()?;
     tokio::select! {
         biased;
-        () = stop.cancelled() => Ok(ProgramExit::Done),
-        _ = hangup.recv() => Ok(ProgramExit::Done),
+        () = stop.cancelled() => Ok(ProgramExitCode::Done),
+        _ = hangup.recv() => Ok(ProgramExitCode::Done),
         done = Box::pin(demo.story()) => done,
         Err(error) = demo.cluster.send_heartbeats() => Err(error),
     }
@@ -102,7 +105,7 @@ struct DemoRun {
 }
 
 impl DemoRun {
-    async fn story(&self) -> Result<ProgramExit> {
+    async fn story(&self) -> Result<ProgramExitCode> {
         self.say(&format!(
             "# Replicate a busy cluster of {} items from region A to region B, and back it up.",
             self.cluster.size()?
@@ -122,9 +125,9 @@ impl DemoRun {
             && self.lose_a_region(&mut running).await?
             && self.lose_everything(running).await?;
         Ok(if is_equal {
-            ProgramExit::Done
+            ProgramExitCode::Done
         } else {
-            ProgramExit::Different
+            ProgramExitCode::Different
         })
     }
 

@@ -5,10 +5,12 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use driftless_core::error::{CommandObjection, Error};
-use driftless_core::model::{BrakeHold, Checkpoint, DetectedDamage, FindingSeverity, HeldBacklog};
+use driftless_core::model::{
+    BrakeHold, Checkpoint, DetectedDamage, FindingSeverity, HeldDamageBacklog,
+};
 use driftless_engine::admission::{Overrides, WriteRefusal, admit};
 use driftless_engine::status_reason::StatusReason;
-use driftless_lifecycle::{BySite, Refusal, SiteName, SitePair};
+use driftless_lifecycle::{BySite, ConfiguredSite, Refusal, SitePair};
 use driftless_teleport::cluster_summary::ClusterSummary;
 use driftless_teleport::rewind_review::RewindConsequences;
 use jiff::Timestamp;
@@ -21,9 +23,9 @@ use crate::pipeline::reports::ReplayReport;
 use crate::pipeline::status::ProcessStatus;
 use crate::verdict::{PipelineSafeguards, judge};
 use crate::{
-    CheckResult, FailedBack, HeldChanges, HoldPreview, OperatorStep, OverwrittenItems,
-    PipelineState, PipelineStatus, PromotedObjects, PromotionReceipt, RestoreReport, RestoredSite,
-    RunningClusterEvidence, SourceHealth, VerifyReport,
+    BrakeHoldPreview, CheckResult, FailbackReport, HeldChanges, OperatorStep, OverwrittenItems,
+    PipelineState, PipelineStatus, PromotedObjectCounts, PromotionReceipt, RestoreReport,
+    RunningClusterEvidence, SiteRestoreReport, SourceHealth, VerifyReport,
 };
 
 const SRC: &str = "postgresql db-1:5432/teleport";
@@ -113,20 +115,20 @@ fn refusals_of_the_life_cycle() {
         },
     };
     let all = [
-        Refusal::Unreachable(SiteName::Src),
+        Refusal::Unreachable(ConfiguredSite::Src),
         Refusal::SplitBrain,
         Refusal::MovedAway("postgresql db-3:5432/teleport".to_owned()),
-        Refusal::Primary(SiteName::Dst, at("13:45:00")),
+        Refusal::Primary(ConfiguredSite::Dst, at("13:45:00")),
         Refusal::ForeignPrimary(at("13:45:00")),
-        Refusal::NoReplica(SiteName::Src),
-        Refusal::Outdated(SiteName::Src),
-        Refusal::StillReplica(SiteName::Dst),
+        Refusal::NoReplica(ConfiguredSite::Src),
+        Refusal::Outdated(ConfiguredSite::Src),
+        Refusal::StillReplica(ConfiguredSite::Dst),
         Refusal::NeverPromoted,
-        Refusal::PrimaryLost(SiteName::Dst),
-        Refusal::PrimaryDamaged(SiteName::Dst, hold().into()),
-        Refusal::PrimarySetBack(SiteName::Dst),
-        Refusal::Restoring(SiteName::Src, Some(at("13:25:35"))),
-        Refusal::TooLateToRewind(SiteName::Dst, at("13:00:00")),
+        Refusal::PrimaryLost(ConfiguredSite::Dst),
+        Refusal::PrimaryDamaged(ConfiguredSite::Dst, hold().into()),
+        Refusal::PrimarySetBack(ConfiguredSite::Dst),
+        Refusal::Restoring(ConfiguredSite::Src, Some(at("13:25:35"))),
+        Refusal::TooLateToRewind(ConfiguredSite::Dst, at("13:00:00")),
         Refusal::AfterDamage(at("13:30:00"), hold().into()),
         Refusal::Held(hold().into()),
     ];
@@ -287,7 +289,7 @@ fn promotions() -> [(&'static str, PromotionReceipt); 8] {
     };
     let recordings = PromotionReceipt {
         pipeline: "recordings".to_owned(),
-        objects: Some(PromotedObjects::default()),
+        objects: Some(PromotedObjectCounts::default()),
         ..lost.clone()
     };
 
@@ -320,16 +322,16 @@ fn receipts_of_a_failover() {
         proxy_error: Some("connection refused".to_owned()),
         proxy_server: None,
     };
-    let waiting = HoldPreview {
+    let waiting = BrakeHoldPreview {
         name: "state".to_owned(),
         held: held(),
-        backlog: HeldBacklog {
+        backlog: HeldDamageBacklog {
             damages: vec![DetectedDamage::Source("has lost its last role".to_owned())],
-            ..HeldBacklog::default()
+            ..HeldDamageBacklog::default()
         },
         unread: None,
     };
-    let failed_back = FailedBack {
+    let failed_back = FailbackReport {
         pipeline: "state".to_owned(),
         from: DST.to_owned(),
         to: SRC.to_owned(),
@@ -365,7 +367,7 @@ fn receipts_of_a_failover() {
 
 #[test]
 fn receipts_of_the_other_commands() {
-    let in_place = RestoredSite {
+    let in_place = SiteRestoreReport {
         restored: RestoreReport {
             name: "state".to_owned(),
             at: at("13:25:35").to_string(),

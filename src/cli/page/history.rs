@@ -30,7 +30,7 @@ pub(crate) struct ChartSample {
 
 /// An entry in the page's list of events, such as a takeover or a resync.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct PageEvent {
+pub(crate) struct StatusPageEvent {
     /// When this process noticed the event.
     pub at: UnixMicros,
     /// What happened, in one sentence.
@@ -39,10 +39,10 @@ pub(crate) struct PageEvent {
 
 /// The chart samples and the events of one pipeline in the last hours.
 #[derive(Debug, Default)]
-pub(crate) struct PageHistory {
+pub(crate) struct StatusPageHistory {
     samples: VecDeque<ChartSample>,
     doublings: u8,
-    events: VecDeque<PageEvent>,
+    events: VecDeque<StatusPageEvent>,
     /// The holds that have ended, the oldest first.
     holds: VecDeque<TimePeriod>,
     last: EngineStatus,
@@ -64,7 +64,7 @@ fn risk(status: &EngineStatus, safeguards: &PipelineSafeguards, now: UnixMicros)
     complete.map(|complete| (now - complete).max(0) as f64 / 1e6)
 }
 
-impl PageHistory {
+impl StatusPageHistory {
     /// Records the current status. Call it about once a second. Only a hold needs the pipeline's `safeguards`.
     pub(crate) fn note(
         &mut self,
@@ -76,7 +76,7 @@ impl PageHistory {
             self.open_sample = (now, status.changes, f64::NAN);
         }
         for what in events(&self.last, &status) {
-            self.events.push_front(PageEvent { at: now, what });
+            self.events.push_front(StatusPageEvent { at: now, what });
             self.events.truncate(EVENTS);
         }
         if status.phase != PipelinePhase::Held {
@@ -130,7 +130,7 @@ impl PageHistory {
     }
 
     /// Returns the events, the newest first.
-    pub(crate) fn events(&self) -> impl Iterator<Item = &PageEvent> {
+    pub(crate) fn events(&self) -> impl Iterator<Item = &StatusPageEvent> {
         self.events.iter()
     }
 
@@ -229,7 +229,7 @@ mod tests {
 
     #[test]
     fn samples_hold_the_greatest_risk_and_the_mean_rate() {
-        let mut history = PageHistory::default();
+        let mut history = StatusPageHistory::default();
         for second in 1..=721 {
             let late = if second == 9 { 7 } else { 1 };
             let complete = Some((second - late) * 1_000_000);
@@ -252,7 +252,7 @@ mod tests {
 
     #[test]
     fn outage_and_repair_are_events() {
-        let mut history = PageHistory::default();
+        let mut history = StatusPageHistory::default();
         let fine = EngineStatus {
             phase: PipelinePhase::Following,
             is_settled: true,
@@ -285,7 +285,7 @@ mod tests {
 
     #[test]
     fn time_left_follows_from_the_finished_ranges() {
-        let mut history = PageHistory::default();
+        let mut history = StatusPageHistory::default();
         let mut status = EngineStatus {
             phase: PipelinePhase::Snapshot,
             ..EngineStatus::default()

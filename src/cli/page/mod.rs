@@ -16,7 +16,7 @@ use jiff::Timestamp;
 use minijinja::{Environment, HtmlEscape, Value, context};
 
 use self::chart::chart;
-use self::history::PageHistory;
+use self::history::StatusPageHistory;
 use self::recovery_window::recovery_window;
 use self::sites::sites;
 use crate::cli::print::number;
@@ -32,7 +32,7 @@ use crate::verdict::{self, CopyKind, ProtectionLevel, ProtectionVerdict};
 const PAGE: &str = include_str!("page.html");
 
 /// One pipeline, as the page shows it.
-pub(crate) struct PipelineInfo<'p> {
+pub(crate) struct StatusPagePipeline<'p> {
     /// The pipeline's current status.
     pub status: EngineStatus,
     /// How current its backup is, if it has one.
@@ -44,7 +44,7 @@ pub(crate) struct PipelineInfo<'p> {
     /// `None` for a pipeline that copies objects.
     pub overview: Option<&'p ProtectionOverview>,
     /// What the pipeline did in the last hours.
-    pub history: &'p PageHistory,
+    pub history: &'p StatusPageHistory,
     /// What its journals can restore; `None` until they have been read.
     pub periods: Option<&'p HistoryPeriods>,
 }
@@ -52,7 +52,7 @@ pub(crate) struct PipelineInfo<'p> {
 /// Returns the page.
 pub(crate) fn page(
     verdict: &ProtectionVerdict,
-    pipelines: &[PipelineInfo<'_>],
+    pipelines: &[StatusPagePipeline<'_>],
     now: Timestamp,
 ) -> String {
     let headline = headline(verdict, now);
@@ -129,8 +129,8 @@ fn is_active(status: &EngineStatus) -> bool {
     )
 }
 
-fn section(shown: &PipelineInfo<'_>, now: UnixMicros) -> Value {
-    let PipelineInfo {
+fn section(shown: &StatusPagePipeline<'_>, now: UnixMicros) -> Value {
+    let StatusPagePipeline {
         status,
         backup,
         sides,
@@ -232,13 +232,13 @@ mod tests {
         };
         let verdict = verdict::judge(&[(PipelineStatus::from(&status), safeguards)], NOW);
 
-        let pipeline = PipelineInfo {
+        let pipeline = StatusPagePipeline {
             status,
             backup: None,
             sides: &["sqlite /a".to_owned(), "sqlite /<i>".to_owned()],
             budget,
             overview: None,
-            history: &PageHistory::default(),
+            history: &StatusPageHistory::default(),
             periods: None,
         };
         page(&verdict, &[pipeline], NOW)

@@ -2,7 +2,7 @@
 //! Its coordinates are percentages.
 
 use driftless_core::model::{UnixMicros, time};
-use driftless_lifecycle::{ForkCause, TimelineFork};
+use driftless_lifecycle::{TimelineFork, TimelineForkCause};
 use serde::Serialize;
 
 use super::span;
@@ -17,25 +17,25 @@ const NOTES: usize = 6;
 
 /// What the template draws.
 #[derive(Debug, Serialize)]
-pub(super) struct RecoveryWindow {
+pub(super) struct RecoveryWindowChart {
     /// How far back a restore can go.
     summary: String,
-    lanes: Vec<WindowLane>,
-    forks: Vec<WindowBar>,
+    lanes: Vec<RecoveryChartLane>,
+    forks: Vec<RecoveryChartBar>,
     /// The ages at the left edge and in the middle.
     ages: [String; 2],
     /// Gaps, holds, rewinds and promotions, the newest first.
-    notes: Vec<WindowBar>,
+    notes: Vec<RecoveryChartBar>,
 }
 
 #[derive(Debug, Serialize)]
-struct WindowLane {
+struct RecoveryChartLane {
     title: &'static str,
-    bars: Vec<WindowBar>,
+    bars: Vec<RecoveryChartBar>,
 }
 
 #[derive(Clone, Debug, Serialize)]
-struct WindowBar {
+struct RecoveryChartBar {
     class: &'static str,
     left: String,
     width: String,
@@ -50,7 +50,7 @@ pub(super) fn recovery_window(
     backup: Option<&BackupStatus>,
     holds: &[TimePeriod],
     now: UnixMicros,
-) -> Option<RecoveryWindow> {
+) -> Option<RecoveryWindowChart> {
     let restorable: Vec<_> = history
         .restorable
         .iter()
@@ -92,7 +92,7 @@ pub(super) fn recovery_window(
     let lanes = [("Journal", journal), ("Backup", backup), ("Brake", holds)]
         .into_iter()
         .filter(|(_, bars)| !bars.is_empty())
-        .map(|(title, bars)| WindowLane { title, bars })
+        .map(|(title, bars)| RecoveryChartLane { title, bars })
         .collect();
 
     let age = |since: UnixMicros| span((now - since) as f64 / 1e6);
@@ -100,7 +100,7 @@ pub(super) fn recovery_window(
         || "No time is known to be restorable yet.".to_owned(),
         |at| format!("A restore reaches back to {}, {} ago.", time(at), age(at)),
     );
-    Some(RecoveryWindow {
+    Some(RecoveryWindowChart {
         summary,
         lanes,
         forks,
@@ -151,7 +151,12 @@ struct TimeAxis {
 }
 
 impl TimeAxis {
-    fn bars(&self, class: &'static str, what: &str, periods: &[TimePeriod]) -> Vec<WindowBar> {
+    fn bars(
+        &self,
+        class: &'static str,
+        what: &str,
+        periods: &[TimePeriod],
+    ) -> Vec<RecoveryChartBar> {
         let bar = |period: &TimePeriod| {
             let until = if period.until >= self.now {
                 "now".to_owned()
@@ -164,11 +169,11 @@ impl TimeAxis {
         periods.iter().filter_map(bar).collect()
     }
 
-    fn mark(&self, number: u64, fork: &TimelineFork) -> Option<WindowBar> {
+    fn mark(&self, number: u64, fork: &TimelineFork) -> Option<RecoveryChartBar> {
         let what = match fork.cause {
-            ForkCause::Promotion => "Promoted",
-            ForkCause::Restore => "Restored in place",
-            ForkCause::Overwrite => "Made the primary again",
+            TimelineForkCause::Promotion => "Promoted",
+            TimelineForkCause::Restore => "Restored in place",
+            TimelineForkCause::Overwrite => "Made the primary again",
         };
         let at = fork.began.as_microsecond();
         let text = format!(
@@ -187,14 +192,19 @@ impl TimeAxis {
     }
 
     /// Returns `None` for a period that has ended before the axis begins.
-    fn bar(&self, class: &'static str, period: TimePeriod, text: String) -> Option<WindowBar> {
+    fn bar(
+        &self,
+        class: &'static str,
+        period: TimePeriod,
+        text: String,
+    ) -> Option<RecoveryChartBar> {
         let percent = |at: UnixMicros| {
             let share = (at - self.beginning) as f64 / (self.now - self.beginning) as f64;
             100.0 * share.clamp(0.0, 1.0)
         };
         let left = percent(period.from);
 
-        (period.until >= self.beginning).then(|| WindowBar {
+        (period.until >= self.beginning).then(|| RecoveryChartBar {
             class,
             left: format!("{left:.2}"),
             width: format!("{:.2}", percent(period.until) - left),
@@ -232,8 +242,8 @@ mod tests {
         };
         let window = recovery_window(&history, Some(&backup), &holds, 101 * SECOND).unwrap();
 
-        let drawn = |lane: &WindowLane| {
-            let bar = |bar: &WindowBar| format!("{} {}+{}", bar.class, bar.left, bar.width);
+        let drawn = |lane: &RecoveryChartLane| {
+            let bar = |bar: &RecoveryChartBar| format!("{} {}+{}", bar.class, bar.left, bar.width);
             lane.bars.iter().map(bar).collect::<Vec<_>>()
         };
         assert_eq!(

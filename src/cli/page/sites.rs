@@ -9,7 +9,7 @@ use crate::verdict::DestinationRole;
 
 /// One site, as the page shows it.
 #[derive(Debug, Serialize)]
-pub(super) struct SiteCard<'p> {
+pub(super) struct StatusPageSiteCard<'p> {
     address: &'p str,
     role: &'static str,
     /// The style of `news`.
@@ -23,8 +23,8 @@ pub(super) fn sites<'p>(
     pipeline: &AnyPipeline,
     status: &EngineStatus,
     [source, destination]: &'p [String; 2],
-) -> [SiteCard<'p>; 2] {
-    let card = |address: &'p String, role, (class, news)| SiteCard {
+) -> [StatusPageSiteCard<'p>; 2] {
+    let card = |address: &'p String, role, (class, news)| StatusPageSiteCard {
         address,
         role,
         class,

@@ -3,51 +3,53 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use driftless_backup::{BackupRepository, DownloadedJournal, MemberKind, SavedFile};
+use driftless_backup::{BackedUpFile, BackupContentKind, BackupRepository, DownloadedJournal};
 use driftless_core::error::{Error, Result};
 use driftless_core::model::DatasetKind;
 use driftless_core::telemetry::waits::waiting;
-use driftless_lifecycle::SiteName;
+use driftless_lifecycle::ConfiguredSite;
 use driftless_objects::layout::ObjectLayout;
-use driftless_objects::settings::ObjectSideSettings as ObjectSettings;
-use driftless_teleport::init::{RestoredStores, SavedConfig, below, default_log_of, side_of};
+use driftless_objects::settings::ObjectEndpointSettings as ObjectSettings;
+use driftless_teleport::init::{
+    BackedUpTeleportConfig, RestoredStores, below, default_log_of, side_of,
+};
 use serde_json::json;
 use tokio_util::sync::CancellationToken;
 
 use crate::backup::{files, uncovered};
 use crate::cli::args::RestoreArgs;
-use crate::cli::history_archive::HistoryArchive;
+use crate::cli::history_archive::OpenedHistorySource;
 use crate::cli::print::{ResultPrinter, line, number};
-use crate::commands::restore_members::MemberDestination;
+use crate::commands::restore_members::MemberRestoreTarget;
 use crate::commands::restore_site::RestoreSource;
 use crate::config::{BackupMemberConfig, Config, generated_destination};
 use crate::pitr::resolver::BackupHistory;
 
 /// What a backup has beside the state, and where that goes.
-pub(super) struct ClusterRest<'a> {
+pub(super) struct RemainingRestoreParts<'a> {
     config: &'a Config,
     options: &'a RestoreArgs,
     printer: ResultPrinter,
     backup: BackupRepository,
     /// The folder of `--files-to`, as an absolute path.
     root: Option<PathBuf>,
-    files: Vec<SavedFile>,
+    files: Vec<BackedUpFile>,
     /// The restored `teleport.yaml`, and its `data_dir`.
     server: Option<(PathBuf, PathBuf)>,
-    members: Vec<PlannedMember>,
+    members: Vec<PlannedMemberRestore>,
     /// What could not be restored.
     failures: Vec<String>,
 }
 
-struct PlannedMember {
+struct PlannedMemberRestore {
     name: String,
-    kind: MemberKind,
-    to: Option<MemberDestination>,
+    kind: BackupContentKind,
+    to: Option<MemberRestoreTarget>,
 }
 
-impl PlannedMember {
+impl PlannedMemberRestore {
     fn is_recordings(&self) -> bool {
-        self.kind == MemberKind::Objects(ObjectLayout::Recordings)
+        self.kind == BackupContentKind::Objects(ObjectLayout::Recordings)
     }
 
     fn option(&self) -> &'static str {
@@ -60,11 +62,11 @@ impl PlannedMember {
 
     fn aim(&mut self, uri: &str, config: &Config) -> Result<()> {
         let to = match self.kind {
-            MemberKind::Events => side_of(uri, DatasetKind::Audit)
+            BackupContentKind::Events => side_of(uri, DatasetKind::Audit)
                 .and_then(|keys| generated_destination(&keys, config.timing))
-                .map(MemberDestination::Events),
-            MemberKind::Objects(layout) => ObjectSettings::parse(uri, layout)
-                .map(|to| MemberDestination::Objects(to.into()))
+                .map(MemberRestoreTarget::Events),
+            BackupContentKind::Objects(layout) => ObjectSettings::parse(uri, layout)
+                .map(|to| MemberRestoreTarget::Objects(to.into()))
                 .map_err(|why| Error::config(format!("it {why}"))),
         };
         self.to = Some(to.map_err(|error| error.during(format!("read `{}`", self.option())))?);
@@ -72,10 +74,10 @@ impl PlannedMember {
     }
 }
 
-impl<'a> ClusterRest<'a> {
+impl<'a> RemainingRestoreParts<'a> {
     /// Reads the options, and lists the files. Writes nothing.
     pub(super) fn plan(
-        archive: &'a HistoryArchive,
+        archive: &'a OpenedHistorySource,
         history: &BackupHistory,
         download: &DownloadedJournal,
         options: &'a RestoreArgs,
@@ -99,7 +101,7 @@ impl<'a> ClusterRest<'a> {
             members: origin
                 .members
                 .iter()
-                .map(|(name, kind)| PlannedMember {
+                .map(|(name, kind)| PlannedMemberRestore {
                     name: name.clone(),
                     kind: *kind,
                     to: None,
@@ -108,11 +110,9 @@ impl<'a> ClusterRest<'a> {
             failures: Vec::new(),
         };
 
-        let teleport = rest
-            .files
-            .iter()
-            .enumerate()
-            .find_map(|(index, file)| Some((index, SavedConfig::parse(&file.contents)?)));
+        let teleport = rest.files.iter().enumerate().find_map(|(index, file)| {
+            Some((index, BackedUpTeleportConfig::parse(&file.contents)?))
+        });
         let lacking = uncovered(
             &Vec::from_iter(origin.members.values().copied()),
             teleport.is_some(),
@@ -148,7 +148,7 @@ impl<'a> ClusterRest<'a> {
             };
             if let Some(uri) = uri {
                 member.aim(uri, self.config)?;
-                logs.extend((member.kind == MemberKind::Events).then(|| uri.clone()));
+                logs.extend((member.kind == BackupContentKind::Events).then(|| uri.clone()));
             }
         }
 
@@ -166,7 +166,12 @@ impl<'a> ClusterRest<'a> {
     }
 
     /// Fits the file at `index` to the restore. Beside a state in SQLite, all else goes into its `data_dir` by default.
-    fn fit_server(&mut self, index: usize, teleport: &SavedConfig, logs: &[String]) -> Result<()> {
+    fn fit_server(
+        &mut self,
+        index: usize,
+        teleport: &BackedUpTeleportConfig,
+        logs: &[String],
+    ) -> Result<()> {
         let (Some(root), Some(state)) = (
             &self.root,
             self.options.to.as_ref().filter(|to| to.contains("://")),
@@ -180,10 +185,10 @@ impl<'a> ClusterRest<'a> {
             if let Some(events) = self
                 .members
                 .iter_mut()
-                .find(|member| member.kind == MemberKind::Events)
+                .find(|member| member.kind == BackupContentKind::Events)
                 && events.to.is_none()
             {
-                events.to = Some(MemberDestination::Events(generated_destination(
+                events.to = Some(MemberRestoreTarget::Events(generated_destination(
                     &default_log_of(&data_dir),
                     self.config.timing,
                 )?));
@@ -211,7 +216,7 @@ impl<'a> ClusterRest<'a> {
         let file = &mut self.files[index];
         self.server = Some((below(root, &file.path), data_dir));
         if fitted != file.contents {
-            let original = SavedFile {
+            let original = BackedUpFile {
                 path: file.path.with_added_extension("orig"),
                 ..file.clone()
             };
@@ -224,7 +229,7 @@ impl<'a> ClusterRest<'a> {
     }
 
     /// Sends the members that have no destination yet to the stores that the file names for `site`.
-    pub(super) fn aim_at(&mut self, site: SiteName, source: &RestoreSource) {
+    pub(super) fn aim_at(&mut self, site: ConfiguredSite, source: &RestoreSource) {
         for written in source
             .reader
             .backup
@@ -240,13 +245,13 @@ impl<'a> ClusterRest<'a> {
             };
             member.to.get_or_insert_with(|| match written {
                 BackupMemberConfig::Objects(sides) => {
-                    MemberDestination::Objects(sides.at(site).clone().into())
+                    MemberRestoreTarget::Objects(sides.at(site).clone().into())
                 }
-                BackupMemberConfig::Events(pipeline) => MemberDestination::Events(Arc::clone(
+                BackupMemberConfig::Events(pipeline) => MemberRestoreTarget::Events(Arc::clone(
                     pipeline
                         .dst
                         .as_ref()
-                        .filter(|_| site == SiteName::Dst)
+                        .filter(|_| site == ConfiguredSite::Dst)
                         .unwrap_or(&pipeline.src),
                 )),
             });
@@ -302,7 +307,10 @@ impl<'a> ClusterRest<'a> {
 
     /// Returns where `member` goes: to its own destination, or else to that of another one of its kind. A pipeline that
     /// was renamed has a member under each name, and either may have what the other lacks.
-    fn destination_of<'m>(&'m self, member: &'m PlannedMember) -> Option<&'m MemberDestination> {
+    fn destination_of<'m>(
+        &'m self,
+        member: &'m PlannedMemberRestore,
+    ) -> Option<&'m MemberRestoreTarget> {
         let mut of_its_kind = self
             .members
             .iter()
@@ -317,7 +325,7 @@ impl<'a> ClusterRest<'a> {
     /// Transient, with all that could not be restored, files too.
     pub(super) async fn finish(mut self, stop: &CancellationToken) -> Result<()> {
         let mut failures = std::mem::take(&mut self.failures);
-        for member @ PlannedMember { name, .. } in &self.members {
+        for member @ PlannedMemberRestore { name, .. } in &self.members {
             let Some(to) = self.destination_of(member) else {
                 tracing::warn!(
                     "{name} is in the backup, and was not restored; `{} URI` restores it, also without `--to`",

@@ -16,28 +16,30 @@ use serde::Serialize;
 use serde_json::json;
 use tokio_util::sync::CancellationToken;
 
-use self::after_state::ClusterRest;
+use self::after_state::RemainingRestoreParts;
 use crate::Overrides;
 use crate::cli::args::RestoreArgs;
 use crate::cli::backup::about_branch;
-use crate::cli::exit::ProgramExit;
-use crate::cli::history_archive::HistoryArchive;
+use crate::cli::exit::ProgramExitCode;
+use crate::cli::history_archive::OpenedHistorySource;
 use crate::cli::message::{TerminalColour, UserMessage};
 use crate::cli::print::{ResultPrinter, counted, line, reach};
 use crate::cli::replay::{PipelineJournals, each, histories};
 use crate::cli::{receipts, signals};
-use crate::commands::promote::operator_steps::{RestoredRole, after_restore};
-use crate::commands::restore_site::{RestoreConsent, RestoreSource, RestoredSite, SiteRestore};
+use crate::commands::promote::operator_steps::{RestoredBackendRole, after_restore};
+use crate::commands::restore_site::{
+    RestoreConsent, RestoreSource, SiteRestore, SiteRestoreReport,
+};
 use crate::config::{Config, PipelineConfig, aimed};
 use crate::pipeline::reports::RestoreReport;
 use crate::pitr::journal::HistoryBound;
-use crate::pitr::resolver::{BackupHistory, DefaultPoint, refuse_outrun};
-use crate::pitr::restore::{WriteOptions, restore};
+use crate::pitr::resolver::{BackupHistory, DefaultRecoveryPoint, refuse_outrun};
+use crate::pitr::restore::{RestoreWriteOptions, restore};
 use crate::registry::codec;
 
 /// One run of the command.
 struct RestoreRun<'a> {
-    archive: &'a HistoryArchive,
+    archive: &'a OpenedHistorySource,
     options: &'a RestoreArgs,
     printer: ResultPrinter,
     stop: CancellationToken,
@@ -52,10 +54,10 @@ struct RestoredCopy {
 }
 
 pub(super) async fn run(
-    archive: HistoryArchive,
+    archive: OpenedHistorySource,
     options: &RestoreArgs,
     printer: ResultPrinter,
-) -> Result<ProgramExit> {
+) -> Result<ProgramExitCode> {
     let (at, backup) = Box::pin(choose_moment(&archive, options, printer)).await?;
     let names_rest = options.files_to.is_some()
         || options.to_recordings.is_some()
@@ -70,7 +72,7 @@ pub(super) async fn run(
     let download = backup.as_ref().map(|(_, download)| Arc::clone(download));
     let mut rest = backup
         .map(|(history, download)| {
-            ClusterRest::plan(&archive, &history, &download, options, printer)
+            RemainingRestoreParts::plan(&archive, &history, &download, options, printer)
         })
         .transpose()?;
     let restoration = RestoreRun {
@@ -110,7 +112,11 @@ pub(super) async fn run(
         rest.restore_files()?;
     }
     if let Some((contents, role)) = cluster {
-        let steps = after_restore(&contents, role, rest.as_ref().and_then(ClusterRest::server));
+        let steps = after_restore(
+            &contents,
+            role,
+            rest.as_ref().and_then(RemainingRestoreParts::server),
+        );
         printer.say(&receipts::steps(&steps))?;
     }
     if let Some(rest) = rest {
@@ -122,12 +128,12 @@ pub(super) async fn run(
             "Dry run: nothing speaks against this restore, and nothing was changed.",
         ))?;
     }
-    Ok(ProgramExit::Done)
+    Ok(ProgramExitCode::Done)
 }
 
 /// Returns the moment to restore, and the backup if that is read.
 async fn choose_moment(
-    archive: &HistoryArchive,
+    archive: &OpenedHistorySource,
     options: &RestoreArgs,
     printer: ResultPrinter,
 ) -> Result<(
@@ -139,7 +145,7 @@ async fn choose_moment(
         let backup = archive.download_at(Some(&at), options.timeline).await?;
         (at, backup)
     } else if let Some(history) = archive.backup_history(options.timeline).await? {
-        let DefaultPoint { download, at, hold } = Box::pin(history.default_point()).await?;
+        let DefaultRecoveryPoint { download, at, hold } = Box::pin(history.default_point()).await?;
         report_hold(hold.as_ref(), download.complete(), printer)?;
         for branch in history.backup.open()?.branches().await? {
             printer.report(
@@ -172,8 +178,8 @@ impl RestoreRun<'_> {
         source: &RestoreSource,
         dst: Arc<dyn EndpointSettings>,
         mut at: HistoryBound,
-        rest: Option<&mut ClusterRest<'_>>,
-    ) -> Result<Option<(ClusterSummary, RestoredRole)>> {
+        rest: Option<&mut RemainingRestoreParts<'_>>,
+    ) -> Result<Option<(ClusterSummary, RestoredBackendRole)>> {
         let Self {
             options, printer, ..
         } = *self;
@@ -195,9 +201,9 @@ impl RestoreRun<'_> {
             }
 
             let role = if site.has_peer() {
-                RestoredRole::Primary
+                RestoredBackendRole::Primary
             } else {
-                RestoredRole::Alone
+                RestoredBackendRole::Alone
             };
             let contents = Box::pin(self.restore_site(&site, source, &at)).await?;
             return Ok(contents.map(|contents| (contents, role)));
@@ -211,7 +217,7 @@ impl RestoreRun<'_> {
         }
         let contents =
             Box::pin(self.restore_copy(aimed(source.reader.clone(), dst)?, source, &at)).await?;
-        Ok(contents.map(|contents| (contents, RestoredRole::Copy)))
+        Ok(contents.map(|contents| (contents, RestoredBackendRole::Copy)))
     }
 
     /// Returns the configuration that has only `pipeline`, and its history.
@@ -255,7 +261,7 @@ impl RestoreRun<'_> {
 
         let (config, logs) = self.alone(site.pipeline.clone(), source);
         let mut contents = None;
-        let text = |done: &RestoredSite, seconds| restored_site(done, seconds, dry_run);
+        let text = |done: &SiteRestoreReport, seconds| restored_site(done, seconds, dry_run);
         each(
             &config,
             &logs,
@@ -324,10 +330,10 @@ impl RestoreRun<'_> {
                         Ok(review) => review,
                         // What is wrong with the time or the destination says more.
                         Err(error) => {
-                            return write(WriteOptions {
+                            return write(RestoreWriteOptions {
                                 force,
                                 dry_run: true,
-                                ..WriteOptions::default()
+                                ..RestoreWriteOptions::default()
                             })
                             .await
                             .and(Err(error));
@@ -335,7 +341,7 @@ impl RestoreRun<'_> {
                     };
                 }
 
-                let restored = write(WriteOptions {
+                let restored = write(RestoreWriteOptions {
                     force,
                     dry_run,
                     kept: review.kept,
@@ -475,8 +481,8 @@ fn restored(
     message
 }
 
-pub(super) fn restored_site(done: &RestoredSite, seconds: f64, dry_run: bool) -> UserMessage {
-    let RestoredSite {
+pub(super) fn restored_site(done: &SiteRestoreReport, seconds: f64, dry_run: bool) -> UserMessage {
+    let SiteRestoreReport {
         primary, timeline, ..
     } = done;
     let mut message = restored(&done.restored, &done.rewind, seconds, dry_run);

@@ -28,18 +28,18 @@ use driftless_core::timing::wall_clock;
 use driftless_teleport::cluster_summary::{self, ClusterSummary};
 use driftless_teleport::filter::item_classes::ItemClass;
 use driftless_teleport::init::below;
-use driftless_teleport::live_cluster_guard::ClusterGuard;
-use driftless_teleport::standby::DrillServer;
+use driftless_teleport::live_cluster_guard::RunningClusterDetector;
+use driftless_teleport::standby::DrillAuthServer;
 use serde::Serialize;
 use serde_json::Value;
 use tokio_util::sync::CancellationToken;
 use tracing::instrument::WithSubscriber as _;
 use tracing::subscriber::NoSubscriber;
 
-use self::real_backend::RealBackend;
+use self::real_backend::DrillScratchBackend;
 use crate::backup::files;
 use crate::commands::promote::{self, PromotionReceipt};
-use crate::commands::rewind_review::{EncodedLog, scratch_route};
+use crate::commands::rewind_review::{JournalWithEncoding, scratch_route};
 use crate::commands::standby::isolated;
 use crate::config::{BackupConfig, Config, PipelineConfig, StandbyConfig};
 use crate::pipeline::ca_pins;
@@ -47,7 +47,7 @@ use crate::pipeline::copy::copy;
 use crate::pipeline::live_status::LiveStatus;
 use crate::pipeline::scratch_folder::ScratchFolder;
 use crate::pitr::resolver::BackupHistory;
-use crate::pitr::restore::{WriteOptions, restore};
+use crate::pitr::restore::{RestoreWriteOptions, restore};
 use crate::state_dir::{self, FailedDrill, StateDir};
 use crate::verdict::CopyKind;
 
@@ -189,7 +189,7 @@ pub(crate) async fn drill(
                     pipeline.dst.backend()
                 ))
             })?;
-            real = Some(RealBackend::new(space, &scratch.dir));
+            real = Some(DrillScratchBackend::new(space, &scratch.dir));
         }
 
         let rehearsing = async {
@@ -273,7 +273,7 @@ pub(crate) async fn of_backup(
         .values()
         .find(|file| file.path.ends_with("license.pem"))
         .cloned();
-    let EncodedLog { log, source } = EncodedLog::of_download(point.download)?;
+    let JournalWithEncoding { log, source } = JournalWithEncoding::of_download(point.download)?;
     if source.layout() != DataLayout::Cluster {
         return Err(refused("the backup holds no Teleport cluster".to_owned()));
     }
@@ -290,7 +290,7 @@ pub(crate) async fn of_backup(
         &filling.pipelines[0],
         &log,
         &at,
-        WriteOptions::default(),
+        RestoreWriteOptions::default(),
         LiveStatus::new(&name),
         stop.clone(),
     );
@@ -405,7 +405,7 @@ impl ScratchFolder {
         scratch
             .storage
             .insert("type".to_owned(), Value::from(scratch.settings.backend().0));
-        let settings = DrillServer {
+        let settings = DrillAuthServer {
             storage: &scratch.storage,
             standby: &config.standby.servers,
             folder: &self.dir,
@@ -547,7 +547,7 @@ struct RunningAuthServer {
 impl RunningAuthServer {
     fn start(
         program: AuthServerProgram<'_>,
-        settings: &DrillServer<'_>,
+        settings: &DrillAuthServer<'_>,
         variables: &[(String, String)],
     ) -> Result<Self> {
         let dir = settings.folder;
@@ -585,7 +585,7 @@ impl RunningAuthServer {
     /// not.
     async fn until_ready(
         &mut self,
-        guard: &ClusterGuard,
+        guard: &RunningClusterDetector,
         before: &BTreeMap<String, UnixMicros>,
     ) -> Result<Option<String>> {
         let begun = Instant::now();

@@ -5,7 +5,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use driftless_core::endpoint::{SCRATCH_PREFIX, ScratchSpace, ScratchStore};
+use driftless_core::endpoint::{SCRATCH_PREFIX, ScratchStore, ScratchStoreFactory};
 use driftless_core::error::Result;
 use jiff::{SignedDuration, Timestamp};
 use serde::{Deserialize, Serialize};
@@ -18,23 +18,23 @@ use crate::owner;
 const ABANDONED: SignedDuration = SignedDuration::from_hours(1);
 
 #[derive(Serialize, Deserialize)]
-struct OwnershipMark {
+struct ScratchOwnershipMark {
     store: String,
     /// The host and the scratch folder of the drill. A lock lets only one drill have both.
     owner: String,
     created: Timestamp,
 }
 
-/// One drill's use of a [`ScratchSpace`].
-pub(super) struct RealBackend {
-    space: Arc<dyn ScratchSpace>,
-    mark: OwnershipMark,
+/// One drill's use of a [`ScratchStoreFactory`].
+pub(super) struct DrillScratchBackend {
+    space: Arc<dyn ScratchStoreFactory>,
+    mark: ScratchOwnershipMark,
 }
 
-impl RealBackend {
+impl DrillScratchBackend {
     /// Chooses a name for the store of the drill that has locked `folder`.
-    pub(super) fn new(space: Arc<dyn ScratchSpace>, folder: &Path) -> Self {
-        let mark = OwnershipMark {
+    pub(super) fn new(space: Arc<dyn ScratchStoreFactory>, folder: &Path) -> Self {
+        let mark = ScratchOwnershipMark {
             store: format!("{SCRATCH_PREFIX}{}", Uuid::new_v4().simple()),
             owner: format!("{}:{}", owner::host(), folder.display()),
             created: Timestamp::now(),
@@ -58,7 +58,7 @@ impl RealBackend {
     /// Removes the store, and those that killed drills have left.
     pub(super) async fn clean_up(&self) -> Result<()> {
         for (name, mark) in self.space.marked().await? {
-            let Ok(mark) = serde_json::from_str::<OwnershipMark>(&mark) else {
+            let Ok(mark) = serde_json::from_str::<ScratchOwnershipMark>(&mark) else {
                 continue;
             };
             let is_unused = mark.owner == self.mark.owner

@@ -18,7 +18,9 @@ use driftless_core::model::{ChangeBatch, ChangeOp, Position, RowChange, UnixMicr
 use driftless_journal::QuietStretch;
 use driftless_journal::pitr::RecoveryTarget as Resolved;
 use driftless_journal::time_range;
-use driftless_journal::{JournalNote, JournalReader, JournalSnapshot, ReadOutcome, snapshots};
+use driftless_journal::{
+    JournalEventRecord, JournalReadOutcome, JournalReader, JournalSnapshot, snapshots,
+};
 use driftless_lifecycle::TimelineSpan;
 use driftless_teleport::filter::item_classes::ItemClass;
 use jiff::Timestamp;
@@ -180,7 +182,7 @@ pub(crate) fn history(
     period.read(log, |record, is_within| {
         let (row, batch, index) = match record {
             HistoryRecord::Change(row, batch, index) => (row, batch, index),
-            HistoryRecord::Note(JournalNote::Gap { at, why, .. }) if is_within => {
+            HistoryRecord::Note(JournalEventRecord::Gap { at, why, .. }) if is_within => {
                 record.apply(&mut versions)?;
                 return take(HistoryEntry::Gap {
                     from,
@@ -288,7 +290,7 @@ enum HistoryRecord<'a> {
     Change(RowChange<'a>, &'a ChangeBatch, usize),
     /// A row of the snapshot with this number.
     Page(RowChange<'a>, u64),
-    Note(&'a JournalNote),
+    Note(&'a JournalEventRecord),
     /// Heartbeats that were not read.
     Skipped(&'a QuietStretch),
 }
@@ -334,18 +336,24 @@ fn read(
         let mut batch = ChangeBatch::unpooled();
         let fetched = reader.next(&mut batch, FILL, through)?;
         match fetched {
-            ReadOutcome::Note(JournalNote::Began { snapshot, .. }) => begun = Some(snapshot),
-            ReadOutcome::Note(JournalNote::Ended {
+            JournalReadOutcome::Note(JournalEventRecord::Began { snapshot, .. }) => {
+                begun = Some(snapshot)
+            }
+            JournalReadOutcome::Note(JournalEventRecord::Ended {
                 snapshot, whole, ..
             }) => has_snapshot |= whole && begun == Some(snapshot),
             _ => {}
         }
 
         let snapshot = match fetched {
-            ReadOutcome::Run => None,
-            ReadOutcome::Page(snapshot) => Some(snapshot),
-            ReadOutcome::Note(note) if visit(HistoryRecord::Note(&note), &reader)? => continue,
-            ReadOutcome::Note(_) | ReadOutcome::End | ReadOutcome::Torn(_) => return Ok(()),
+            JournalReadOutcome::Run => None,
+            JournalReadOutcome::Page(snapshot) => Some(snapshot),
+            JournalReadOutcome::Note(note) if visit(HistoryRecord::Note(&note), &reader)? => {
+                continue;
+            }
+            JournalReadOutcome::Note(_) | JournalReadOutcome::End | JournalReadOutcome::Torn(_) => {
+                return Ok(());
+            }
         };
         for (index, row) in batch
             .rows()
@@ -473,7 +481,7 @@ impl HistoryPeriod {
                         !is_early(*latest, frame) && !is_late(*latest)
                     }
                     // A gap lasts from the last change until it was found.
-                    HistoryRecord::Note(JournalNote::Gap { at, .. }) => {
+                    HistoryRecord::Note(JournalEventRecord::Gap { at, .. }) => {
                         !is_early(*at, frame) && !is_late(last)
                     }
                     HistoryRecord::Note(_) | HistoryRecord::Page(..) => false,

@@ -15,7 +15,7 @@ use driftless_core::timing::wall_clock;
 use driftless_journal::QuietStretch;
 use driftless_journal::pitr::{RecoveryPoint, RecoveryTarget as Resolved, base, find_point};
 use driftless_journal::time_range;
-use driftless_journal::{JournalNote, JournalReader, JournalSnapshot};
+use driftless_journal::{JournalEventRecord, JournalReader, JournalSnapshot};
 use driftless_teleport::undo::{self, ClusterItems, UndoPlan, UndoRemedy};
 use jiff::Timestamp;
 
@@ -31,7 +31,7 @@ use crate::registry;
 
 /// What a journal knows of the selected items at one moment.
 #[derive(Default)]
-pub(crate) struct ShownItems {
+pub(crate) struct ItemsAtRecoveryPoint {
     /// The name and the value of each that existed.
     pub items: Vec<(String, Vec<u8>)>,
     /// Their parts that these values lack, such as the members of an access list.
@@ -69,7 +69,7 @@ pub(crate) fn show(
     what: &str,
     at: Option<&HistoryBound>,
     with_secrets: bool,
-) -> Result<ShownItems> {
+) -> Result<ItemsAtRecoveryPoint> {
     let items = HistoryRowReader::of(source)?;
     let selector = items.selector(what, ItemSelector::Key)?;
     let selects = |row: RowChange<'_>| items.selects(&selector, row);
@@ -83,9 +83,9 @@ pub(crate) fn show(
             "cannot show that many items; name fewer, or use `restore`",
         ));
     }
-    let mut shown = ShownItems {
+    let mut shown = ItemsAtRecoveryPoint {
         is_partial: !versions.is_complete,
-        ..ShownItems::default()
+        ..ItemsAtRecoveryPoint::default()
     };
     let mut parents = ClusterItems::new();
     for (key, version) in versions
@@ -143,7 +143,7 @@ pub(crate) fn show(
     Ok(shown)
 }
 
-impl ShownItems {
+impl ItemsAtRecoveryPoint {
     /// Completes the items that are among `parents`, or names what they lack.
     fn add_parts(
         &mut self,
@@ -379,7 +379,7 @@ impl<'l> ShownRecoveryPoint<'l> {
                         is_passed |= !counts;
                         counts
                     }
-                    HistoryRecord::Note(JournalNote::Gap { .. })
+                    HistoryRecord::Note(JournalEventRecord::Gap { .. })
                         if is_passed
                             || (!has_more
                                 && reader.sequence() + 1 == *frame
@@ -387,7 +387,7 @@ impl<'l> ShownRecoveryPoint<'l> {
                     {
                         return Ok(false);
                     }
-                    HistoryRecord::Note(JournalNote::Began { snapshot, .. }) => {
+                    HistoryRecord::Note(JournalEventRecord::Began { snapshot, .. }) => {
                         self.base.is_some_and(|base| *snapshot <= base.id)
                     }
                     _ => true,

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use driftless_core::error::Result;
 use driftless_core::model::{ChangeOp, RowChange, SourceTable, UnixMicros};
-use driftless_journal::JournalNote;
+use driftless_journal::JournalEventRecord;
 
 use super::items::HistoryRowReader;
 
@@ -239,23 +239,23 @@ impl<'i> ItemVersionTracker<'i> {
     }
 
     /// Notes a gap, or the beginning or end of a snapshot.
-    pub(super) fn note(&mut self, note: &JournalNote) -> Result<()> {
+    pub(super) fn note(&mut self, note: &JournalEventRecord) -> Result<()> {
         let slots = self.tables.values_mut().flatten();
         match note {
-            JournalNote::Gap { .. } => {
+            JournalEventRecord::Gap { .. } => {
                 self.snapshot = None;
                 self.is_complete = false;
                 slots
                     .for_each(|(_, slot)| self.budget.set(&mut slot.current, ItemVersion::Unknown));
             }
-            JournalNote::Began { snapshot, .. } => {
+            JournalEventRecord::Began { snapshot, .. } => {
                 self.snapshot = Some(*snapshot);
                 for (_, slot) in slots {
                     slot.has_changed = false;
                     self.budget.set(&mut slot.paged, ItemVersion::Absent);
                 }
             }
-            JournalNote::Ended {
+            JournalEventRecord::Ended {
                 snapshot,
                 whole: true,
                 ..
@@ -275,14 +275,14 @@ impl<'i> ItemVersionTracker<'i> {
                 }
             }
             // It has nothing new, so a reader may skip its pages.
-            JournalNote::RolledUp { .. } if self.is_complete => self.snapshot = None,
-            JournalNote::RolledUp { .. }
-            | JournalNote::Continued { .. }
-            | JournalNote::Covers(_)
-            | JournalNote::Ended { .. }
-            | JournalNote::Forgot(_)
-            | JournalNote::Observed(_)
-            | JournalNote::Released(_) => {}
+            JournalEventRecord::RolledUp { .. } if self.is_complete => self.snapshot = None,
+            JournalEventRecord::RolledUp { .. }
+            | JournalEventRecord::Continued { .. }
+            | JournalEventRecord::Covers(_)
+            | JournalEventRecord::Ended { .. }
+            | JournalEventRecord::Forgot(_)
+            | JournalEventRecord::Observed(_)
+            | JournalEventRecord::Released(_) => {}
         }
         Ok(())
     }

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use driftless_core::endpoint::SchemaAlignment;
+use driftless_core::endpoint::SchemaSyncScope;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{Checkpoint, PipelineRecord, TopicPartition, UnixMicros};
 use driftless_core::telemetry::waits::{WaitGuard, waiting};
@@ -34,7 +34,7 @@ const POLL: Duration = Duration::from_millis(50);
 const LAST: &str = "the last changes to arrive in the replica";
 
 /// What a copy must have before it may be promoted.
-pub(super) enum CatchUpGoal {
+pub(super) enum PromotionCatchUpGoal {
     /// All changes that the source had at this time.
     Head(UnixMicros),
     /// Everything up to this position, where the journal ends.
@@ -43,7 +43,7 @@ pub(super) enum CatchUpGoal {
     Topic(Checkpoint),
 }
 
-impl CatchUpGoal {
+impl PromotionCatchUpGoal {
     fn is_reached(&self, status: &EngineStatus) -> bool {
         match self {
             Self::Head(at) => {
@@ -236,7 +236,11 @@ async fn bring_last_changes(
         // All but the last have had to wait.
         let mut earlier = std::mem::take(&mut *quiet_sources.lock());
         earlier.pop();
-        let confirmations: Vec<_> = earlier.iter().flatten().map(QuietSource::confirm).collect();
+        let confirmations: Vec<_> = earlier
+            .iter()
+            .flatten()
+            .map(SourceIdleWatch::confirm)
+            .collect();
         try_join_all(confirmations).await?;
 
         if let Some(stop_servers) = stop_servers {
@@ -276,10 +280,10 @@ async fn goal(
     has_topic: bool,
     is_planned: bool,
     receipt: &mut PromotionReceipt,
-) -> Result<Option<CatchUpGoal>> {
+) -> Result<Option<PromotionCatchUpGoal>> {
     let record = probe::inspect(route).await?;
     let end = match (has_topic, receipt.source_used) {
-        (false, true) => return Ok(Some(CatchUpGoal::Head(wall_clock()))),
+        (false, true) => return Ok(Some(PromotionCatchUpGoal::Head(wall_clock()))),
         (true, true) => Ok(Some(probe::head(route).await?)),
         (true, false) => probe::head(route).await.map(Some),
         (false, false) => source_readers::captured(config, &route.pipeline),
@@ -312,9 +316,9 @@ async fn goal(
         return Ok(None);
     }
     Ok(Some(if has_topic {
-        CatchUpGoal::Topic(end)
+        PromotionCatchUpGoal::Topic(end)
     } else {
-        CatchUpGoal::Journal(end)
+        PromotionCatchUpGoal::Journal(end)
     }))
 }
 
@@ -323,11 +327,11 @@ async fn goal(
 async fn wait_and_verify<'a>(
     config: &Config,
     route: &'a OpenPipeline,
-    running: Option<(&'a LiveStatus, &CatchUpGoal)>,
+    running: Option<(&'a LiveStatus, &PromotionCatchUpGoal)>,
     confirmed: Overrides,
     is_planned: bool,
     receipt: &mut PromotionReceipt,
-) -> Result<Option<QuietSource<'a>>> {
+) -> Result<Option<SourceIdleWatch<'a>>> {
     if let Some((status, goal)) = running {
         match waiting(LAST, wait_for_goal(route, status, goal)).await {
             Err(error) if !receipt.source_used => receipt.warn(format!(
@@ -350,7 +354,7 @@ async fn wait_and_verify<'a>(
         return Ok(None);
     }
     let status = running
-        .filter(|(_, goal)| matches!(goal, CatchUpGoal::Head(_)))
+        .filter(|(_, goal)| matches!(goal, PromotionCatchUpGoal::Head(_)))
         .map(|(status, _)| status);
     let is_unconfirmed = || status.is_some_and(|status| status.get().is_unconfirmed());
     let last_write = || status.and_then(|status| status.get().last_write);
@@ -375,7 +379,7 @@ async fn wait_and_verify<'a>(
         (compare(config, &route.pipeline).await, before)
     };
     let compared = async {
-        Box::pin(align_schema(route, SchemaAlignment::Replica, confirmed)).await?;
+        Box::pin(align_schema(route, SchemaSyncScope::Replica, confirmed)).await?;
         Result::Ok(compared.await)
     };
     let (compared, before) = tokio::select! {
@@ -384,11 +388,13 @@ async fn wait_and_verify<'a>(
             return Err(Error::transient("cannot compare both sides: the source has stopped answering; try again"));
         }
     };
-    let quiet = status.filter(|_| !is_planned).map(|status| QuietSource {
-        route,
-        status,
-        last_write: before,
-    });
+    let quiet = status
+        .filter(|_| !is_planned)
+        .map(|status| SourceIdleWatch {
+            route,
+            status,
+            last_write: before,
+        });
     if let Some(quiet) = &quiet {
         quiet.confirm().await?;
     }
@@ -402,18 +408,22 @@ async fn wait_and_verify<'a>(
 }
 
 /// A source that a running pipeline watches, with its last write before the comparison.
-struct QuietSource<'a> {
+struct SourceIdleWatch<'a> {
     route: &'a OpenPipeline,
     status: &'a LiveStatus,
     last_write: Option<UnixMicros>,
 }
 
-impl QuietSource<'_> {
+impl SourceIdleWatch<'_> {
     /// Fails if it was written between then and now.
     async fn confirm(&self) -> Result<()> {
         waiting(
             LAST,
-            wait_for_goal(self.route, self.status, &CatchUpGoal::Head(wall_clock())),
+            wait_for_goal(
+                self.route,
+                self.status,
+                &PromotionCatchUpGoal::Head(wall_clock()),
+            ),
         )
         .await?;
 
@@ -433,7 +443,7 @@ async fn until_silent(route: &OpenPipeline, status: Option<&LiveStatus>) {
 /// Aligns a database's schema, and fails if it still differs from the source's.
 pub(super) async fn align_schema(
     route: &OpenPipeline,
-    how: SchemaAlignment,
+    how: SchemaSyncScope,
     confirmed: Overrides,
 ) -> Result<()> {
     let found = schema_sync::align(route, None, how).await?;
@@ -500,7 +510,7 @@ pub(super) async fn compare(config: &Config, pipeline: &PipelineConfig) -> Resul
 pub(super) async fn wait_for_goal(
     route: &OpenPipeline,
     shared: &LiveStatus,
-    goal: &CatchUpGoal,
+    goal: &PromotionCatchUpGoal,
 ) -> Result<()> {
     let limits = &route.timing.limits;
     let mut last = None;
@@ -508,7 +518,7 @@ pub(super) async fn wait_for_goal(
     let mut allowance = None;
     loop {
         let mut status = shared.get();
-        if let CatchUpGoal::Topic(_) = goal {
+        if let PromotionCatchUpGoal::Topic(_) = goal {
             status.frontier = probe::inspect(route)
                 .await?
                 .map(|record| record.frontier())
@@ -519,9 +529,11 @@ pub(super) async fn wait_for_goal(
             PipelinePhase::CatchingUp | PipelinePhase::Following
         );
         let timeout = match goal {
-            CatchUpGoal::Journal(_) if is_open && status.drained => JOURNAL_TIMEOUT,
+            PromotionCatchUpGoal::Journal(_) if is_open && status.drained => JOURNAL_TIMEOUT,
             // Only the source could close the gap.
-            CatchUpGoal::Journal(_) if status.phase == PipelinePhase::Gap => Duration::ZERO,
+            PromotionCatchUpGoal::Journal(_) if status.phase == PipelinePhase::Gap => {
+                Duration::ZERO
+            }
             _ => limits.progress + status.feed_delay(),
         };
         if goal.is_reached(&status) {
@@ -535,7 +547,7 @@ pub(super) async fn wait_for_goal(
             ));
         }
         // Another applier may have been given the partition.
-        let may_go_on = matches!(goal, CatchUpGoal::Topic(_))
+        let may_go_on = matches!(goal, PromotionCatchUpGoal::Topic(_))
             && !matches!(status.reason, Some(StatusReason::Failed(_)));
         if status.phase == PipelinePhase::Stopped && !may_go_on {
             break;
@@ -570,13 +582,16 @@ pub(super) async fn wait_for_goal(
 }
 
 /// Measures how much longer a pipeline may be without progress because its sides are far away. `None` if one is silent.
-async fn allowance_for_distance(route: &OpenPipeline, goal: &CatchUpGoal) -> Option<Duration> {
+async fn allowance_for_distance(
+    route: &OpenPipeline,
+    goal: &PromotionCatchUpGoal,
+) -> Option<Duration> {
     /// LIMIT: a pipeline's start takes as many round trips as some dozen of these questions.
     const QUESTIONS: u32 = 100;
     let begun = Instant::now();
     let asked = async {
         probe::inspect(route).await?;
-        if matches!(goal, CatchUpGoal::Journal(_)) {
+        if matches!(goal, PromotionCatchUpGoal::Journal(_)) {
             Ok(())
         } else {
             route.source.source.head().await.map(drop)

@@ -7,17 +7,17 @@ use driftless_core::error::{CommandObjection, Error, ErrorKind, Result};
 use driftless_core::live_cluster_guard::LiveClusterGuard as _;
 use driftless_core::model::{BrakeHold, DetectedDamage, LaneClaim, TopicPartition};
 use driftless_engine::admission::{Overrides, WriteRefusal};
-use driftless_engine::brake::BrakeRules;
+use driftless_engine::brake::DamageBrakeRules;
 use driftless_engine::phase::hold::{census, removals};
 use driftless_lifecycle::{AdvisedCommand, Refusal};
-use driftless_teleport::rewind_review::{RewindChoices, VersionChoice};
+use driftless_teleport::rewind_review::{RewindChoices, RewindVersionChoice};
 use jiff::Timestamp;
 
-use super::rewind::EarlierState;
+use super::rewind::PreparedRewindState;
 use super::{FailoverOptions, PromotionCandidate, SourceHealth};
 use crate::backup::damage_scanner;
 use crate::commands::resume::{self, HeldChanges};
-use crate::commands::rewind_review::{EncodedLog, RewindReviewer};
+use crate::commands::rewind_review::{JournalWithEncoding, RewindReviewer};
 use crate::config::{BackupConfig, Config, PipelineConfig};
 use crate::daemon::command_lock::own;
 use crate::pipeline::lane_writer::LaneWriter;
@@ -169,7 +169,7 @@ impl PromotionCandidate {
         route: &OpenPipeline,
         since: Timestamp,
     ) -> Result<()> {
-        let history = EncodedLog {
+        let history = JournalWithEncoding {
             log: ReadOnlyJournal::of(config, &route.pipeline)?,
             source: Arc::clone(&route.pipeline.src),
         };
@@ -179,7 +179,7 @@ impl PromotionCandidate {
             .with_later(history, since.as_microsecond(), None)
             .await?;
         let (review, warning) = reviewer.decide(RewindChoices {
-            ca_keys: Some(VersionChoice::Earlier),
+            ca_keys: Some(RewindVersionChoice::Earlier),
             ..self.options.choices
         });
 
@@ -227,14 +227,14 @@ impl PromotionCandidate {
         if self.applied < Some(earlier.at) && !self.options.accept_held {
             let policy =
                 damage_policy(&*earlier.scratch.pipeline.src, &self.slices[0].brake_kinds)?;
-            let consent = damage_scanner::ReplicaConsent {
+            let consent = damage_scanner::OperatorAcceptedDamage {
                 given: self.consent.clone(),
                 applied: self.applied,
             };
 
             let found = damage_scanner::first_hold(
                 earlier.log.clone(),
-                BrakeRules { policy, threshold },
+                DamageBrakeRules { policy, threshold },
                 self.passed_until(&earlier.log),
                 consent,
             )
@@ -294,7 +294,7 @@ impl PromotionCandidate {
         let Some(threshold) = pipeline.brake.filter(|_| is_following) else {
             return Ok(Vec::new());
         };
-        let consent = damage_scanner::ReplicaConsent {
+        let consent = damage_scanner::OperatorAcceptedDamage {
             given: self.consent.clone(),
             applied: Some(applied),
         };
@@ -507,7 +507,7 @@ pub(super) async fn earlier_state(
     slices: &[PipelineConfig],
     at: Timestamp,
     options: &FailoverOptions,
-) -> Result<Result<EarlierState, RewindObstacle>> {
+) -> Result<Result<PreparedRewindState, RewindObstacle>> {
     let route = OpenPipeline::open(config, &slices[0])?;
     let attempt = format!(
         "set {} back to {at}",
@@ -515,7 +515,7 @@ pub(super) async fn earlier_state(
     );
     let (running, restored) = tokio::join!(
         Box::pin(running_cluster(&route)),
-        Box::pin(EarlierState::restore(config, &route, at, options))
+        Box::pin(PreparedRewindState::restore(config, &route, at, options))
     );
 
     if let Some(refusal) = running? {

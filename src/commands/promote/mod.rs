@@ -12,12 +12,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
-use driftless_core::endpoint::{PipelineSide, SchemaAlignment};
+use driftless_core::endpoint::{PipelineSide, SchemaSyncScope};
 use driftless_core::error::{CommandObjection, Error, ErrorKind, Result};
 use driftless_core::failpoint;
 use driftless_core::model::{
-    BackendItem, BrakeHold, CheckFinding, DatasetKind, DetectedDamage, FindingSeverity, ItemCensus,
-    LaneClaim, OwnerId, PipelineRecord, TopicPartition, UnixMicros, commit_time,
+    BackendItem, BrakeHold, CheckFinding, DatasetKind, DetectedDamage, FindingSeverity, LaneClaim,
+    OwnerId, PipelineRecord, StoreItemCounts, TopicPartition, UnixMicros, commit_time,
 };
 use driftless_core::page_reader::any_row;
 use driftless_core::timing::wall_clock;
@@ -32,8 +32,8 @@ use driftless_teleport::rewind_review::RewindChoices;
 use futures_util::future::try_join_all;
 use jiff::Timestamp;
 
-use self::moved_address::MoveGuard;
-use self::rewind::EarlierState;
+use self::moved_address::AddressChangeGuard;
+use self::rewind::PreparedRewindState;
 use self::source_probe::SourceProbeDepth;
 use crate::commands::promote::catch_up::catch_up;
 use crate::commands::promote::mark_primary::{drop_slot, seal};
@@ -42,19 +42,19 @@ use crate::config::{BackupKeyring, Config, PipelineConfig, SnapshotConfig};
 use crate::daemon::command_lock::CommandLock;
 use crate::owner;
 use crate::pipeline::open_pipeline::OpenPipeline;
-use crate::pipeline::probe::{self, ObservedRecord};
+use crate::pipeline::probe::{self, ObservedPipelineRecord};
 use crate::pipeline::source_health::SourceHealth;
 use crate::pipeline::source_readers;
 use crate::pipeline::status::{LEFT_OUT, PipelineState, PipelineStatus, was_consistent};
 use crate::pipeline::status_reasons::StatusReasons;
 use crate::pitr::resolver::{earliest_commit, last_proven_time};
 use crate::recovery::execute::release;
-use crate::recovery::observe::{ClusterView, CommandFacts};
+use crate::recovery::observe::{ClusterView, CommandEvidence};
 
 pub use self::after_promotion::{PromotedDestinations, RunningClusterEvidence};
 pub use self::operator_steps::OperatorStep;
 pub use self::planned::StopServers;
-pub use self::receipt::{PromotedObjects, PromotionReceipt};
+pub use self::receipt::{PromotedObjectCounts, PromotionReceipt};
 
 mod after_promotion;
 pub(crate) mod catch_up;
@@ -117,7 +117,7 @@ pub(crate) struct PromotionCandidate {
     /// Whether its source is a sound topic. Like a journal, that holds the last changes of a lost cluster.
     has_topic: bool,
     /// The state to which it is still to be set back.
-    earlier: Option<EarlierState>,
+    earlier: Option<PreparedRewindState>,
     /// The locks and the like among held changes that are left out, if it is not set back.
     held_locks: BTreeMap<Vec<u8>, BackendItem>,
     /// In a planned failover, the epoch under which this process has run its only pipeline.
@@ -128,7 +128,7 @@ pub(crate) struct PromotionCandidate {
     /// Its hold, or the one that the brake would record.
     hold: Option<BrakeHold>,
     /// What it had when it last caught up with accepted changes.
-    consent: Option<ItemCensus>,
+    consent: Option<StoreItemCounts>,
     /// Up to when it has the changes, if that is known.
     applied: Option<Timestamp>,
     /// Up to when its history was searched for disasters that it has got without a hold.
@@ -143,7 +143,7 @@ pub(crate) struct PromotionCandidate {
 struct ObservedPipeline {
     route: OpenPipeline,
     view: PipelineStatus,
-    seen: ObservedRecord,
+    seen: ObservedPipelineRecord,
 }
 
 impl PromotionCandidate {
@@ -244,7 +244,7 @@ impl PromotionCandidate {
             return Ok(());
         }
 
-        let facts = CommandFacts {
+        let facts = CommandEvidence {
             overrides: TransitionOverrides {
                 source_lost: self.options.is_source_lost(),
                 accept_held: self.options.accept_held,
@@ -253,7 +253,7 @@ impl PromotionCandidate {
             hold: self.hold.clone(),
             can_rewind: self.can_rewind(),
             cluster: self.receipt.contents.id,
-            ..CommandFacts::default()
+            ..CommandEvidence::default()
         };
         // The audit log must keep what happened afterwards.
         let at = self.options.at.filter(|_| !pipeline.is_audit());
@@ -551,7 +551,7 @@ impl PromotionCandidate {
         {
             Box::pin(catch_up::align_schema(
                 &OpenPipeline::open(config, pipeline)?,
-                SchemaAlignment::DryRun,
+                SchemaSyncScope::DryRun,
                 confirmed,
             ))
             .await?;
@@ -599,13 +599,13 @@ pub(crate) async fn examine(
 async fn observe(
     config: &Config,
     slices: &[PipelineConfig],
-    earlier: Option<&EarlierState>,
+    earlier: Option<&PreparedRewindState>,
 ) -> Result<(PromotionReceipt, Vec<ObservedPipeline>)> {
     let one = |pipeline| async move {
         let route = OpenPipeline::open(config, pipeline)?;
         let (view, seen) = tokio::try_join!(
             Box::pin(status::of_pipeline(config, pipeline)),
-            ObservedRecord::read(&route)
+            ObservedPipelineRecord::read(&route)
         )?;
         Ok(ObservedPipeline { route, view, seen })
     };
@@ -1012,7 +1012,7 @@ pub(crate) async fn promote(
                 .await?;
         }
 
-        let moves = Box::pin(MoveGuard::begin(&config, &open)).await?;
+        let moves = Box::pin(AddressChangeGuard::begin(&config, &open)).await?;
         let work = Box::pin(bring_up_to_date(
             &config,
             &mut open,

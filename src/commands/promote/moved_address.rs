@@ -13,13 +13,13 @@ use super::PromotionCandidate;
 use crate::config::Config;
 use crate::pipeline::open_pipeline::OpenPipeline;
 
-pub(super) struct MoveGuard {
+pub(super) struct AddressChangeGuard {
     /// With their names in messages.
     servers: Vec<(String, Arc<dyn BackendInspector>)>,
     timing: TimingSettings,
 }
 
-impl MoveGuard {
+impl AddressChangeGuard {
     /// Notes which servers the `replicas` use now. Audit events never hold a cluster back.
     pub(super) async fn begin(
         config: &Config,

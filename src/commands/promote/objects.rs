@@ -6,13 +6,13 @@ use driftless_core::error::{Error, Result};
 use driftless_core::model::time;
 use driftless_core::timing::wall_clock;
 use driftless_objects::layout::ObjectLayout;
-use driftless_objects::object_verdict::SyncTask;
-use driftless_objects::sync_pass::SyncTally;
+use driftless_objects::object_verdict::ObjectSyncMode;
+use driftless_objects::sync_pass::ObjectSyncCounts;
 use jiff::Timestamp;
 
 use crate::commands::promote::{self, PromotionReceipt};
 use crate::objects::one_shot::copy_all;
-use crate::objects::{ObjectRoute, check};
+use crate::objects::{OpenObjectPipeline, check};
 use crate::owner;
 use crate::pipeline::source_health::SourceHealth;
 
@@ -20,7 +20,7 @@ use crate::pipeline::source_health::SourceHealth;
 ///
 /// # Errors
 /// When a side refuses driftless, or does not answer in time.
-pub(crate) async fn probe(route: &ObjectRoute) -> Result<()> {
+pub(crate) async fn probe(route: &OpenObjectPipeline) -> Result<()> {
     let limit = route.timing.limits.answer;
     let silent = |_| Error::transient(format!("no answer within {} s", limit.as_secs_f64()));
     tokio::time::timeout(limit, check::refuse_sides(route))
@@ -32,7 +32,7 @@ pub(crate) async fn probe(route: &ObjectRoute) -> Result<()> {
 /// source `is_used`, first copies the last objects. Never fails: objects must not keep a cluster from
 /// starting. The receipt names what may be missing.
 pub(crate) async fn promote(
-    route: &ObjectRoute,
+    route: &OpenObjectPipeline,
     answer: &Result<()>,
     is_used: bool,
     dry_run: bool,
@@ -52,7 +52,7 @@ pub(crate) async fn promote(
         // Objects need no claim, so a process that still copies them does no harm.
         Some(owner::acquire(&route.local))
     };
-    let mut tally = SyncTally::default();
+    let mut tally = ObjectSyncCounts::default();
     let mut known = route.listed();
     let mut is_whole = false;
     match (answer, ownership) {
@@ -64,7 +64,7 @@ pub(crate) async fn promote(
         (Ok(()), Some(Ok(_))) if !is_used => {}
         (Ok(()), Some(Err(error))) => receipt.warnings.push(error.to_string()),
         (Ok(()), Some(Ok(_ownership))) => {
-            let copy = copy_all(route, SyncTask::COPY, &mut tally, &mut known);
+            let copy = copy_all(route, ObjectSyncMode::COPY, &mut tally, &mut known);
             match tokio::time::timeout(route.timing.limits.last_pass, copy).await {
                 Ok(Err(error)) => receipt.warnings.push(error.to_string()),
                 copied => is_whole = copied.is_ok(),
@@ -81,7 +81,7 @@ pub(crate) async fn promote(
     };
     receipt.last_change = complete.map(time);
     receipt.data_at_risk_seconds = complete.map(age);
-    receipt.objects = Some(promote::PromotedObjects {
+    receipt.objects = Some(promote::PromotedObjectCounts {
         uri: route.pipeline.dst.uri.clone(),
         count: is_whole.then(|| tally.listed.objects - known.left_out),
         left_out: known.left_out,

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use driftless_objects::layout::ObjectLayout;
 use driftless_teleport::cert_authority::CertAuthority;
-use driftless_teleport::change_freeze::{WritingRole, shell_word, unlock};
+use driftless_teleport::change_freeze::{RoleWithWriteAccess, shell_word, unlock};
 use driftless_teleport::cluster_summary::ClusterSummary;
 use driftless_teleport::filter::item_classes::ItemClass;
 use serde::Serialize;
@@ -32,7 +32,7 @@ fn step(what: impl Into<String>, commands: impl IntoIterator<Item = String>) -> 
 pub(super) fn all(
     config: &Config,
     receipt: &PromotionReceipt,
-    roles: &[WritingRole],
+    roles: &[RoleWithWriteAccess],
 ) -> Vec<OperatorStep> {
     let mut all = Vec::new();
     let host = receipt.contents.own().find(|one| one.kind == "host");
@@ -111,7 +111,7 @@ fn bots() -> OperatorStep {
 
 /// What a restored backend is to its cluster.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum RestoredRole {
+pub(crate) enum RestoredBackendRole {
     /// One of two sites.
     Primary,
     /// The only site.
@@ -123,7 +123,7 @@ pub(crate) enum RestoredRole {
 /// Returns the steps after a restore of `contents`. `server` has the restored `teleport.yaml`, and its `data_dir`.
 pub(crate) fn after_restore(
     contents: &ClusterSummary,
-    role: RestoredRole,
+    role: RestoredBackendRole,
     server: Option<(&Path, &Path)>,
 ) -> Vec<OperatorStep> {
     let remove_proc = remove_proc_in(server.and_then(|(_, data_dir)| data_dir.to_str()));
@@ -157,12 +157,12 @@ pub(crate) fn after_restore(
     all.push(bots());
 
     let (what, command) = match role {
-        RestoredRole::Primary => (
+        RestoredBackendRole::Primary => (
             "Nothing replicates the cluster now. Make the other side its replica:",
             "failback",
         ),
-        RestoredRole::Alone => ("Back it up again:", "run"),
-        RestoredRole::Copy => (
+        RestoredBackendRole::Alone => ("Back it up again:", "run"),
+        RestoredBackendRole::Copy => (
             "This is a copy, so a later restore will ignore its backups. If it is production now, \
              give driftless a configuration with these addresses and the same `backup`, and then say so:",
             "backup --production",
@@ -287,11 +287,15 @@ fn rotation(host: &CertAuthority, remove_proc: Option<String>) -> Option<Operato
     ))
 }
 
-fn freeze(operator: Option<&str>, roles: &[WritingRole], is_failback: bool) -> Vec<OperatorStep> {
+fn freeze(
+    operator: Option<&str>,
+    roles: &[RoleWithWriteAccess],
+    is_failback: bool,
+) -> Vec<OperatorStep> {
     let locks: Vec<_> = roles
         .iter()
         .filter(|role| Some(&*role.name) != operator)
-        .map(WritingRole::lock)
+        .map(RoleWithWriteAccess::lock)
         .collect();
     let lift = step("To lift a change freeze:", [unlock()]);
     let who = match operator {

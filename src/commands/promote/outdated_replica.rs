@@ -1,7 +1,7 @@
 //! Finds a replica that is older than the journal or the backup: it was away, or its name has moved to an older copy.
 //! `run` mends that from the source, so it matters only if the source is lost too.
 
-use driftless_backup::{LastDurableChange, LogEntryManifest};
+use driftless_backup::{BackupEntryManifest, LastDurableChange};
 use driftless_core::error::{CommandObjection, Result};
 use driftless_core::model::{Checkpoint, PipelineRecord, UnixMicros, commit_time};
 use driftless_engine::admission::{Overrides, WriteRefusal, admit};
@@ -22,7 +22,7 @@ use crate::registry::is_ahead_of_other_reader;
 
 /// Whether the replica has got what this machine's journal can give it.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum JournalCatchUp {
+enum JournalCatchUpState {
     Pending,
     Done,
 }
@@ -34,7 +34,7 @@ impl PromotionCandidate {
         config: &Config,
         confirmed: Overrides,
     ) -> Result<()> {
-        let Some(why) = self.why_outdated(config, JournalCatchUp::Done).await? else {
+        let Some(why) = self.why_outdated(config, JournalCatchUpState::Done).await? else {
             return Ok(());
         };
         self.receipt.set_complete(None, false);
@@ -47,7 +47,9 @@ impl PromotionCandidate {
         config: &Config,
         confirmed: Overrides,
     ) -> Result<()> {
-        let why = self.why_outdated(config, JournalCatchUp::Pending).await?;
+        let why = self
+            .why_outdated(config, JournalCatchUpState::Pending)
+            .await?;
         why.map_or(Ok(()), |why| self.admit_risk(why, confirmed))
     }
 
@@ -100,7 +102,7 @@ impl PromotionCandidate {
     async fn why_outdated(
         &self,
         config: &Config,
-        catch_up: JournalCatchUp,
+        catch_up: JournalCatchUpState,
     ) -> Result<Option<CommandObjection>> {
         if self.receipt.source_used || !self.can_rewind() || !self.catches_up() {
             return Ok(None);
@@ -120,7 +122,7 @@ impl PromotionCandidate {
             && let Ok(Some(end)) = source_readers::captured(config, &route.pipeline)
             && end.is_ahead_of(&frontier)
         {
-            if catch_up == JournalCatchUp::Pending && continues(&log, &frontier).await {
+            if catch_up == JournalCatchUpState::Pending && continues(&log, &frontier).await {
                 reached.merge(&end);
                 will_advance = was_consistent(&frontier);
             } else if let Some(seen) = seen {
@@ -252,7 +254,7 @@ async fn continues(log: &ReadOnlyJournal, frontier: &Checkpoint) -> bool {
 }
 
 /// Returns the time of the backup's newest state without damage.
-fn good_until(entry: &LogEntryManifest) -> Option<Timestamp> {
+fn good_until(entry: &BackupEntryManifest) -> Option<Timestamp> {
     let changed = entry.last_change.as_ref().map(|change| change.time);
     match &entry.brake.hold {
         Some(hold) => hold.before.or(changed.max(entry.last_on_demand)),
@@ -261,7 +263,7 @@ fn good_until(entry: &LogEntryManifest) -> Option<Timestamp> {
 }
 
 /// Returns when the backup last got anything that the brake has passed: a change, or the snapshot of a new series.
-fn last_news(entry: &LogEntryManifest) -> Option<Timestamp> {
+fn last_news(entry: &BackupEntryManifest) -> Option<Timestamp> {
     let changed = entry.last_change.as_ref().map(|change| change.time);
     match entry.brake.hold {
         Some(_) => changed.max(entry.last_on_demand).or(good_until(entry)),

@@ -12,7 +12,7 @@ use driftless_core::transform::RowTransform;
 use driftless_engine::preflight::holds_records;
 use futures_util::future::try_join_all;
 
-use super::catch_up::{CatchUpGoal, compare, wait_for_goal};
+use super::catch_up::{PromotionCatchUpGoal, compare, wait_for_goal};
 use super::source_probe;
 use crate::config::Config;
 use crate::pipeline::live_status::LiveStatus;
@@ -121,18 +121,18 @@ async fn is_drained(config: &Config, route: &OpenPipeline, status: &LiveStatus) 
         return wait_for_goal(
             route,
             status,
-            &CatchUpGoal::Topic(probe::head(route).await?),
+            &PromotionCatchUpGoal::Topic(probe::head(route).await?),
         )
         .await
         .map(|()| is_quiet);
     }
-    let reached = CatchUpGoal::Head(wall_clock());
+    let reached = PromotionCatchUpGoal::Head(wall_clock());
     let trusted = Box::pin(source_probe::refuse_harmed(config, route));
     tokio::try_join!(wait_for_goal(route, status, &reached), trusted)?;
     let Some(written) = status.get().last_write else {
         return Ok(true);
     };
     let quiet = written.saturating_add_unsigned(route.timing.periods.quiet.as_micros() as u64);
-    wait_for_goal(route, status, &CatchUpGoal::Head(quiet)).await?;
+    wait_for_goal(route, status, &PromotionCatchUpGoal::Head(quiet)).await?;
     Ok(status.get().last_write == Some(written))
 }

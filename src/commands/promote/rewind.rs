@@ -18,18 +18,20 @@ use tracing::subscriber::NoSubscriber;
 
 use crate::backup::{read, save_replaced};
 use crate::commands::promote::FailoverOptions;
-use crate::commands::rewind_review::{EncodedLog, RewindReviewer, add_kept, scratch_route};
+use crate::commands::rewind_review::{
+    JournalWithEncoding, RewindReviewer, add_kept, scratch_route,
+};
 use crate::config::{BackupConfig, Config, PipelineConfig};
 use crate::daemon::command_lock::own;
 use crate::pipeline::live_status::LiveStatus;
 use crate::pipeline::open_pipeline::OpenPipeline;
-use crate::pipeline::replaced_items::{OverwrittenItems, UnrecordedItems};
+use crate::pipeline::replaced_items::{OverwrittenItems, ReplicaOnlyItemFinder};
 use crate::pipeline::scratch_folder::ScratchFolder;
 use crate::pipeline::source_readers::ReadOnlyJournal;
 use crate::pipeline::{copy, hold, pipeline_builder, probe};
 use crate::pitr::journal::HistoryBound;
-use crate::pitr::resolver::{BackupHistory, TimeOrigin, offer_backup, own_journal};
-use crate::pitr::restore::{WriteOptions, restore};
+use crate::pitr::resolver::{BackupHistory, RecoveryTimeOrigin, offer_backup, own_journal};
+use crate::pitr::restore::{RestoreWriteOptions, restore};
 use crate::state_dir::StateDir;
 
 /// Whether the replica of `pipeline` can be set to another state.
@@ -38,7 +40,7 @@ pub(super) fn is_possible(pipeline: &PipelineConfig) -> bool {
 }
 
 /// An earlier state, ready to be written.
-pub(super) struct EarlierState {
+pub(super) struct PreparedRewindState {
     /// The moment that the operator has asked for.
     pub at: Timestamp,
     pub consequences: RewindConsequences,
@@ -46,7 +48,7 @@ pub(super) struct EarlierState {
     /// The choices that the operator has yet to make.
     pub questions: Vec<CommandObjection>,
     /// What the replica has, and neither this state nor its history.
-    pub unrecorded: UnrecordedItems,
+    pub unrecorded: ReplicaOnlyItemFinder,
     /// Its destination is the scratch backend.
     pub scratch: OpenPipeline,
     /// The history that it came from.
@@ -54,7 +56,7 @@ pub(super) struct EarlierState {
     _folder: ScratchFolder,
 }
 
-impl EarlierState {
+impl PreparedRewindState {
     /// Restores the state that the source of `route` had at the time `at`: with an identity from its backup, and
     /// from its journal if that cannot help. Changes neither side.
     pub(super) async fn restore(
@@ -78,9 +80,9 @@ impl EarlierState {
             ..route.pipeline.clone()
         };
         let reader = route.pipeline.to_any();
-        let origin = options
-            .at
-            .map_or(TimeOrigin::BeforeDamage, |_| TimeOrigin::Named);
+        let origin = options.at.map_or(RecoveryTimeOrigin::BeforeDamage, |_| {
+            RecoveryTimeOrigin::Named
+        });
         let mut newest = None;
         let log = match fill.backup.clone().zip(identity.cloned()) {
             None => Box::pin(own_journal(config, &reader, at, origin)).await?,
@@ -89,7 +91,12 @@ impl EarlierState {
                     let history =
                         BackupHistory::open(config, BackupConfig { keys, ..backup }, None).await?;
                     let download = history.download(RestoreWindow::at(at), origin).await?;
-                    newest = Some(history.end().await.and_then(EncodedLog::of_download));
+                    newest = Some(
+                        history
+                            .end()
+                            .await
+                            .and_then(JournalWithEncoding::of_download),
+                    );
                     Ok::<_, Error>(download)
                 };
                 match Box::pin(downloading).await {
@@ -110,7 +117,7 @@ impl EarlierState {
             &fill,
             &log,
             &bound,
-            WriteOptions::default(),
+            RestoreWriteOptions::default(),
             status,
             CancellationToken::new(),
         ));
@@ -140,7 +147,7 @@ impl EarlierState {
         let keeps_foreign = record.as_ref().is_some_and(|one| one.foreign)
             && !(fill.prune || config.permissions.prune);
         let scratch = scratch_route(config, &fill)?;
-        let history = EncodedLog {
+        let history = JournalWithEncoding {
             log: log.clone(),
             source: Arc::clone(&fill.src),
         };

@@ -36,7 +36,7 @@ pub(super) enum SourceActivity {
 
 /// The beginning of a range, in the order of a scan.
 #[derive(Default)]
-struct RangeSample {
+struct KeyRangeSample {
     rows: Vec<RowDigest>,
     pages: usize,
     is_whole: bool,
@@ -88,7 +88,7 @@ async fn read_twice(route: &OpenPipeline, needless: &CancellationToken) -> Resul
             })
         })
         .collect();
-    let before: Vec<RangeSample> = stream::iter(first).buffered(AT_ONCE).try_collect().await?;
+    let before: Vec<KeyRangeSample> = stream::iter(first).buffered(AT_ONCE).try_collect().await?;
     if tokio::time::timeout(quiet, needless.cancelled())
         .await
         .is_ok()
@@ -100,7 +100,7 @@ async fn read_twice(route: &OpenPipeline, needless: &CancellationToken) -> Resul
         .zip(&before)
         .map(|(range, known)| read(route, range, move |sample| sample.pages > known.pages))
         .collect();
-    let after: Vec<RangeSample> = stream::iter(second).buffered(AT_ONCE).try_collect().await?;
+    let after: Vec<KeyRangeSample> = stream::iter(second).buffered(AT_ONCE).try_collect().await?;
     let mut counts = BTreeMap::<&str, usize>::new();
     for (range, (before, after)) in ranges.iter().zip(before.iter().zip(&after)) {
         let table = if range.table.name.is_empty() {
@@ -140,10 +140,10 @@ async fn read_twice(route: &OpenPipeline, needless: &CancellationToken) -> Resul
 async fn read(
     route: &OpenPipeline,
     range: &ScanRange,
-    is_enough: impl Fn(&RangeSample) -> bool,
-) -> Result<RangeSample> {
+    is_enough: impl Fn(&KeyRangeSample) -> bool,
+) -> Result<KeyRangeSample> {
     let mut pages = PageReader::new(&*route.source.followed, range, PAGE_BYTES);
-    let mut sample = RangeSample::default();
+    let mut sample = KeyRangeSample::default();
     let hash = |bytes: &[u8]| BuildHasherDefault::<DefaultHasher>::new().hash_one(bytes);
     while let Some(page) = pages.next().await? {
         for row in page.rows() {
@@ -174,10 +174,10 @@ async fn read(
 
 /// Returns the rows that were added, changed or deleted, within the part that both samples cover. Pure.
 fn changes<'s>(
-    before: &'s RangeSample,
-    after: &'s RangeSample,
+    before: &'s KeyRangeSample,
+    after: &'s KeyRangeSample,
 ) -> impl Iterator<Item = &'s RowDigest> {
-    let values = |sample: &RangeSample| {
+    let values = |sample: &KeyRangeSample| {
         sample
             .rows
             .iter()
@@ -186,7 +186,7 @@ fn changes<'s>(
     };
     let old = values(before);
     let new = values(after);
-    let covered = |sample: &'s RangeSample, other: &RangeSample, keys: &HashMap<u64, u64>| {
+    let covered = |sample: &'s KeyRangeSample, other: &KeyRangeSample, keys: &HashMap<u64, u64>| {
         let last = sample
             .rows
             .iter()
@@ -218,7 +218,7 @@ mod tests {
                 expires: byte.is_ascii_digit(),
                 class: None,
             };
-            RangeSample {
+            KeyRangeSample {
                 rows: text.trim_end_matches('+').bytes().map(row).collect(),
                 pages: 1,
                 is_whole: !text.ends_with('+'),

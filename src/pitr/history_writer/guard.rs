@@ -7,8 +7,8 @@ use driftless_core::endpoint::SinkEndpoint;
 use driftless_core::error::Result;
 use driftless_core::live_cluster_guard::LiveClusterGuard;
 use driftless_core::model::{
-    ChangeSelection, CheckpointEntry, DataLayout, HistoryRange, LaneCommit, OwnerId, PartitionId,
-    PipelineId, PipelineRecord, Position, RowChange,
+    ChangeSelection, CheckpointMarker, DataLayout, JournalReplayRange, LaneCommit, OwnerId,
+    PartitionId, PipelineId, PipelineRecord, Position, RowChange,
 };
 use driftless_core::page_reader;
 use driftless_core::sink::Sink;
@@ -16,11 +16,11 @@ use driftless_engine::admission::{Overrides, WriteRefusal, admit};
 use driftless_engine::session_plan;
 use driftless_teleport::filter::{FilterDecision, ItemFilter, item_classes};
 
-use super::PastRun;
+use super::HistoryWriteRun;
 use crate::pipeline::open_pipeline::OpenPipeline;
 use crate::recovery::execute::claims;
 
-impl PastRun<'_> {
+impl HistoryWriteRun<'_> {
     /// Fails if this command must not write to the destination. `begins` is false for a resumed run.
     ///
     /// # Errors
@@ -28,7 +28,7 @@ impl PastRun<'_> {
     pub(crate) async fn admit(
         &self,
         route: &OpenPipeline,
-        covers: &HistoryRange,
+        covers: &JournalReplayRange,
         begins: bool,
     ) -> Result<()> {
         if let Some(database) = &route.sink.database {
@@ -53,7 +53,7 @@ impl PastRun<'_> {
     pub(crate) async fn admit_dry_run(
         &self,
         route: &OpenPipeline,
-        covers: &HistoryRange,
+        covers: &JournalReplayRange,
         begins: bool,
     ) -> Result<()> {
         if let Some(database) = &route.sink.database
@@ -79,7 +79,7 @@ impl PastRun<'_> {
     pub(crate) async fn is_source_or_replica(
         &self,
         route: &OpenPipeline,
-        covers: &HistoryRange,
+        covers: &JournalReplayRange,
     ) -> Result<bool> {
         let own = route
             .sink
@@ -177,7 +177,7 @@ impl PastRun<'_> {
         if record
             .lanes
             .iter()
-            .all(|lane| lane.checkpoint.names(&CheckpointEntry::Replaced.id()))
+            .all(|lane| lane.checkpoint.names(&CheckpointMarker::Replaced.id()))
         {
             return Ok(());
         }
@@ -188,7 +188,7 @@ impl PastRun<'_> {
         );
         for claim in claims(&id, &record, owner) {
             let (known, mut writer) = sink.claim(&claim).await?;
-            let upto = [(CheckpointEntry::Replaced.id(), Position::End)]
+            let upto = [(CheckpointMarker::Replaced.id(), Position::End)]
                 .into_iter()
                 .collect();
             let commit = LaneCommit {
@@ -210,7 +210,7 @@ fn follows(record: &PipelineRecord) -> bool {
 
 /// Whether the destination has the identity of the journal's own source. So has a server that was restored from its
 /// files.
-async fn is_source(route: &OpenPipeline, covers: &HistoryRange) -> Result<bool> {
+async fn is_source(route: &OpenPipeline, covers: &JournalReplayRange) -> Result<bool> {
     let Some(place) = route.sink.inspector.identity().await? else {
         return Ok(false);
     };

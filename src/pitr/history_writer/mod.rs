@@ -12,14 +12,14 @@ use std::sync::Arc;
 
 use driftless_core::endpoint::SourceEndpoint;
 use driftless_core::error::{Error, ErrorKind, Result};
-use driftless_core::model::{BackendItem, HistoryRange, PipelineId, SourceTable};
+use driftless_core::model::{BackendItem, JournalReplayRange, PipelineId, SourceTable};
 use driftless_core::store::RowStore;
 use driftless_core::timing::wall_clock;
 use driftless_engine::replication_mode::ReplicationMode;
 use driftless_journal::pitr::{RecoveryPoint, ReplaySource, ReplaySpan, ReplaySpeed, find_point};
 use driftless_journal::relay::blocking;
 use driftless_journal::time_range;
-use driftless_journal::{JournalDisk, JournalKeyring, JournalReader, ReaderCursor};
+use driftless_journal::{JournalDisk, JournalKeyring, JournalReader, JournalReaderCursor};
 use tokio_util::sync::CancellationToken;
 
 use crate::config::{Config, PipelineConfig as Configured};
@@ -34,7 +34,7 @@ use crate::recovery::execute::claims;
 use crate::state_dir::StateDir;
 
 /// A replay or restore of one pipeline.
-pub(crate) struct PastRun<'c> {
+pub(crate) struct HistoryWriteRun<'c> {
     pub(crate) config: &'c Config,
     pub(crate) configured: &'c Configured,
     /// `replay` or `restore`.
@@ -49,7 +49,7 @@ pub(crate) struct PastRun<'c> {
     pub(crate) kept: BTreeMap<Vec<u8>, BackendItem>,
 }
 
-impl<'c> PastRun<'c> {
+impl<'c> HistoryWriteRun<'c> {
     /// Prepares a run that reads `log`. Changes nothing.
     ///
     /// # Errors
@@ -112,7 +112,7 @@ impl<'c> PastRun<'c> {
     }
 
     /// Returns the range of the journal to write to the destination.
-    pub(crate) fn span(&self, covers: &HistoryRange) -> ReplaySpan {
+    pub(crate) fn span(&self, covers: &JournalReplayRange) -> ReplaySpan {
         ReplaySpan {
             disk: Arc::clone(&self.log.disk),
             keys: self.log.keys.clone(),
@@ -135,7 +135,7 @@ impl<'c> PastRun<'c> {
     ///
     /// # Errors
     /// Config, if a different request is unfinished, or if it used other filters.
-    pub(crate) async fn unfinished(&self, request: &str) -> Result<Option<HistoryRange>> {
+    pub(crate) async fn unfinished(&self, request: &str) -> Result<Option<JournalReplayRange>> {
         const GIVE_UP: &str = "To give it up, add";
 
         let side = self.config.open_sink(self.configured)?;
@@ -213,7 +213,7 @@ impl<'c> PastRun<'c> {
         past: Arc<ReplaySource>,
         store: Arc<dyn RowStore>,
         tables: &[Arc<SourceTable>],
-        covers: &HistoryRange,
+        covers: &JournalReplayRange,
     ) -> Result<OpenPipeline> {
         let place = format!("journal {}", self.log.name);
         let mut route = OpenPipeline::between(
@@ -321,7 +321,7 @@ impl<'c> PastRun<'c> {
 
     /// Registers the pipeline as a reader of the journal, so that retention keeps the segments that the pipeline needs.
     async fn register(&self, needs: u64) {
-        let cursor = ReaderCursor::new(self.id.to_string(), needs, wall_clock());
+        let cursor = JournalReaderCursor::new(self.id.to_string(), needs, wall_clock());
         let written = self.reading(move |disk, _| cursor.write(&**disk)).await;
         if let Err(error) = written {
             tracing::warn!(
@@ -334,7 +334,7 @@ impl<'c> PastRun<'c> {
     async fn unregister(&self) {
         let name = self.id.to_string();
         if let Err(error) = self
-            .reading(move |disk, _| ReaderCursor::remove(&**disk, &name))
+            .reading(move |disk, _| JournalReaderCursor::remove(&**disk, &name))
             .await
         {
             tracing::warn!(

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use driftless::config::{self, Config};
 use driftless_core::batch_pool::BatchPool;
 use driftless_core::yaml::ProcessEnvironment;
-use driftless_teleport::audit::source::EventTransform;
+use driftless_teleport::audit::source::AuditSourceTransform;
 use driftless_testkit::audit::AuditBackend::{self, Dynamodb, Files, Postgresql};
 use driftless_testkit::audit::{APP, NIL, TestAuditLog, event, events, item};
 use driftless_testkit::program::TestSite;
@@ -315,8 +315,10 @@ fn uploads_in_the_tail_are_announced_before_their_batch() {
         runtime.block_on(async {
             let pipeline = &config.pipelines[0];
             let all = Arc::clone(&announced);
-            let transform =
-                EventTransform::new(pipeline.src.registration().events.unwrap()().unwrap(), None);
+            let transform = AuditSourceTransform::new(
+                pipeline.src.registration().events.unwrap()().unwrap(),
+                None,
+            );
             transform.announce_to(Arc::new(move |sid| {
                 all.lock().unwrap().push(Value::from(sid))
             }));

@@ -6,7 +6,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use driftless_core::model::{ChangeBatch, ChangeOp};
-use driftless_journal::{JournalKeyring, JournalNote, JournalReader, LocalDisk, ReadOutcome};
+use driftless_journal::{
+    JournalEventRecord, JournalKeyring, JournalReadOutcome, JournalReader, LocalJournalDisk,
+};
 use driftless_testkit::postgres;
 use driftless_testkit::program::TestSite;
 use driftless_testkit::teleport::{
@@ -169,22 +171,24 @@ fn rebuilt(site: &TestSite, source: &SnapshotBackend, now_us: i128) -> Vec<Strin
     let mut changes = Vec::new();
     let mut begun = false;
     let mut ended = false;
-    let disk = Arc::new(LocalDisk::at(&site.folder().join("state/s/journal")));
+    let disk = Arc::new(LocalJournalDisk::at(&site.folder().join("state/s/journal")));
     let mut reader = JournalReader::at_beginning(disk, JournalKeyring::default()).unwrap();
     loop {
         let mut batch = ChangeBatch::unpooled();
         match reader.next(&mut batch, 1 << 20, u64::MAX).unwrap() {
-            ReadOutcome::Note(JournalNote::Began { snapshot, .. }) if *number == snapshot => {
+            JournalReadOutcome::Note(JournalEventRecord::Began { snapshot, .. })
+                if *number == snapshot =>
+            {
                 begun = true
             }
-            ReadOutcome::Note(JournalNote::Ended {
+            JournalReadOutcome::Note(JournalEventRecord::Ended {
                 snapshot, whole, ..
             }) if *number == snapshot => ended = whole,
-            ReadOutcome::Page(snapshot) if *number == snapshot => {
+            JournalReadOutcome::Page(snapshot) if *number == snapshot => {
                 rows.extend(batch.rows().map(|row| (row.key.to_vec(), cells(row.body))));
             }
-            ReadOutcome::Run if begun => changes.push(batch),
-            ReadOutcome::End | ReadOutcome::Torn(_) => break,
+            JournalReadOutcome::Run if begun => changes.push(batch),
+            JournalReadOutcome::End | JournalReadOutcome::Torn(_) => break,
             _ => {}
         }
     }

@@ -6,7 +6,7 @@ use std::os::unix::fs::{PermissionsExt as _, symlink};
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
-use driftless_objects::store::{ObjectAttributes, PartedUpload};
+use driftless_objects::store::{ObjectAttributes, ResumableMultipartUpload};
 use driftless_testkit::audit::{AuditBackend, TestAuditLog, event};
 use driftless_testkit::s3::{S3Server, assert_same, contents, odd_bucket, pipeline, session, site};
 use driftless_testkit::until::PATIENCE;
@@ -209,7 +209,7 @@ async fn stores_refuse_to_replace_an_object() {
         let store = driftless_objects::open(settings).unwrap();
         store.make().await.unwrap();
         let none = &ObjectAttributes::default();
-        let upload = PartedUpload {
+        let upload = ResumableMultipartUpload {
             name: "a.tar".into(),
             id: store.begin("a.tar", none).await.unwrap(),
             attributes: none.clone(),

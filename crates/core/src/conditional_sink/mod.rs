@@ -1,8 +1,8 @@
 //! The sink of every store that has small transactions with conditions.
 //!
-//! A backend implements [`CheckpointStore`] and [`LaneCommits`]: it reads the records of a pipeline, and changes them in one
+//! A backend implements [`CheckpointStore`] and [`LaneCommitSender`]: it reads the records of a pipeline, and changes them in one
 //! transaction. The transaction fails if another process has changed the records in the meantime. This module decides
-//! the rest: what a claim changes, which pipeline may write to a [`WriteTarget`], which commit comes next, and when to try
+//! the rest: what a claim changes, which pipeline may write to a [`DestinationKeyspace`], which commit comes next, and when to try
 //! again.
 //!
 //! Invariant: a claim reads the records, decides on a [`LaneTakeover`], and writes it in one transaction. That transaction
@@ -19,7 +19,7 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
-pub use self::writer::{CommitResponse, LaneCommits};
+pub use self::writer::{CommitResponse, LaneCommitSender};
 use crate::backoff::RetryBackoff;
 use crate::error::{Error, Result};
 use crate::ledger::{LaneTakeover, refuse_if_claimed, refuse_neighbours};
@@ -35,7 +35,7 @@ pub const CONFLICTS: RetryBackoff =
 
 /// The table, or the key prefix, to which a sink writes.
 #[derive(Clone, Copy, Debug)]
-pub struct WriteTarget<'a> {
+pub struct DestinationKeyspace<'a> {
     /// The name of the table, or the prefix.
     pub name: &'a str,
     /// What messages call this part of the store: `table` or `prefix`.
@@ -49,7 +49,7 @@ pub struct WriteTarget<'a> {
 }
 
 /// What a store has recorded about a pipeline.
-pub struct StoredPipeline<O> {
+pub struct StoredPipelineRecords<O> {
     /// The pipeline's record, in the form that is the same for all backends.
     pub record: PipelineRecord,
 
@@ -68,16 +68,16 @@ pub struct NeighbourPipelines<P> {
 
 /// The records of pipelines in a store, and the transactions that change them.
 pub trait CheckpointStore: Send + Sync + 'static {
-    /// The backend-specific part of a pipeline's record. See [`StoredPipeline::own`].
+    /// The backend-specific part of a pipeline's record. See [`StoredPipelineRecords::own`].
     type Own: Send + Sync;
     /// A value that shows whether another pipeline has begun since the pipelines were listed. See
     /// [`NeighbourPipelines::proof`].
     type Proof: Send + Sync;
     /// Sends the commits of one lane.
-    type Lane: LaneCommits;
+    type Lane: LaneCommitSender;
 
     /// Returns the table or prefix to which this sink writes.
-    fn target(&self) -> WriteTarget<'_>;
+    fn target(&self) -> DestinationKeyspace<'_>;
 
     /// See [`Sink::limits`].
     fn limits(&self) -> CommitLimits;
@@ -94,7 +94,7 @@ pub trait CheckpointStore: Send + Sync + 'static {
     fn read(
         &self,
         pipeline: &PipelineId,
-    ) -> impl Future<Output = Result<Option<StoredPipeline<Self::Own>>>> + Send;
+    ) -> impl Future<Output = Result<Option<StoredPipelineRecords<Self::Own>>>> + Send;
 
     /// Finds the other pipelines that write to the same table or prefix as `pipeline`.
     fn neighbours(
@@ -112,7 +112,7 @@ pub trait CheckpointStore: Send + Sync + 'static {
         self: &Arc<Self>,
         claim: &LaneClaim,
         takeover: LaneTakeover,
-        stored: Option<StoredPipeline<Self::Own>>,
+        stored: Option<StoredPipelineRecords<Self::Own>>,
         proof: Option<Self::Proof>,
     ) -> impl Future<Output = Result<Option<ClaimedLane<Self::Lane>>>> + Send;
 
@@ -121,14 +121,14 @@ pub trait CheckpointStore: Send + Sync + 'static {
         &self,
         pipeline: &PipelineId,
         lane: u16,
-        stored: &StoredPipeline<Self::Own>,
+        stored: &StoredPipelineRecords<Self::Own>,
     ) -> impl Future<Output = Result<()>> + Send;
 
     /// Deletes the records of `pipeline`. Returns false if another process has claimed it since `stored` was read.
     fn forget(
         &self,
         pipeline: &PipelineId,
-        stored: &StoredPipeline<Self::Own>,
+        stored: &StoredPipelineRecords<Self::Own>,
     ) -> impl Future<Output = Result<bool>> + Send;
 
     /// See [`Sink::prepare`].
@@ -140,7 +140,7 @@ pub trait CheckpointStore: Send + Sync + 'static {
 }
 
 /// A lane that was just claimed.
-pub struct ClaimedLane<L: LaneCommits> {
+pub struct ClaimedLane<L: LaneCommitSender> {
     /// The lane's record after the claim.
     pub record: LaneRecord,
     /// The lane's positions after the claim, in the backend's own form.
@@ -173,7 +173,7 @@ impl<R: CheckpointStore> ConditionalSink<R> {
         claim: &LaneClaim,
     ) -> Result<(
         LaneTakeover,
-        Option<StoredPipeline<R::Own>>,
+        Option<StoredPipelineRecords<R::Own>>,
         Option<R::Proof>,
     )> {
         let stored = self.records.read(&claim.pipeline).await?;
@@ -206,7 +206,7 @@ impl<R: CheckpointStore> ConditionalSink<R> {
     /// Fails if another pipeline writes to the same table or prefix. See [`refuse_neighbours`] for the exceptions.
     async fn refuse_neighbours(&self, claim: &LaneClaim) -> Result<R::Proof> {
         let found = self.records.neighbours(&claim.pipeline).await?;
-        let WriteTarget { name, noun, .. } = self.records.target();
+        let DestinationKeyspace { name, noun, .. } = self.records.target();
         refuse_neighbours(
             claim,
             &format!("{noun} {name:?}"),

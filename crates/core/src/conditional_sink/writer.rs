@@ -17,7 +17,7 @@ use tokio::task::JoinSet;
 
 use super::{CheckpointStore, ClaimedLane};
 use crate::error::{Error, ErrorKind, Result};
-use crate::ledger::CommitState;
+use crate::ledger::CommitSequenceState;
 use crate::model::{ChangeSelection, LaneClaim, LaneCommit, PipelineId};
 use crate::sink::SinkWriter;
 use crate::source::BoxedFuture;
@@ -40,7 +40,7 @@ pub enum CommitResponse {
 }
 
 /// Sends the commits of one lane, under the epoch of one claim.
-pub trait LaneCommits: Send + Sync + 'static {
+pub trait LaneCommitSender: Send + Sync + 'static {
     /// The positions of the lane after a commit, and how the commit stores them.
     type Positions: Send + Sync + 'static;
 
@@ -62,16 +62,16 @@ pub trait LaneCommits: Send + Sync + 'static {
 /// for this result.
 type CommitOutcomeReceiver = watch::Receiver<Option<bool>>;
 
-struct ConditionalWriter<R: CheckpointStore> {
-    shared: Arc<CommitContext<R>>,
+struct ConditionalLaneWriter<R: CheckpointStore> {
+    shared: Arc<SharedLaneCommitState<R>>,
     /// The last commits: the number of each, and the positions after it.
-    after: VecDeque<(u64, Arc<<R::Lane as LaneCommits>::Positions>)>,
+    after: VecDeque<(u64, Arc<<R::Lane as LaneCommitSender>::Positions>)>,
     /// The number and the outcome of the commit that was sent last.
     last: Option<(u64, CommitOutcomeReceiver)>,
 }
 
 /// The state that all commit tasks of one lane share.
-struct CommitContext<R: CheckpointStore> {
+struct SharedLaneCommitState<R: CheckpointStore> {
     records: Arc<R>,
     lane: R::Lane,
     pipeline: PipelineId,
@@ -94,27 +94,27 @@ pub(super) fn start<R: CheckpointStore>(
     } = claimed;
     let pipeline = claim.pipeline.clone();
     let highest_commit = AtomicU64::new(record.number);
-    let shared = Arc::new(CommitContext {
+    let shared = Arc::new(SharedLaneCommitState {
         records: Arc::clone(records),
         lane,
         pipeline,
         number: claim.lane,
         highest_commit,
     });
-    Box::new(ConditionalWriter {
+    Box::new(ConditionalLaneWriter {
         shared,
         after: [(record.number, Arc::new(positions))].into(),
         last: None,
     })
 }
 
-impl<R: CheckpointStore> ConditionalWriter<R> {
+impl<R: CheckpointStore> ConditionalLaneWriter<R> {
     /// Computes the lane's positions after `commit`, starting from the positions of the previous commit. Returns `None`
     /// if the writer does not have the previous commit's positions. In that case `commit` is out of order.
     fn positions(
         &mut self,
         commit: &LaneCommit,
-    ) -> Option<Arc<<R::Lane as LaneCommits>::Positions>> {
+    ) -> Option<Arc<<R::Lane as LaneCommitSender>::Positions>> {
         let at = self
             .after
             .iter()
@@ -131,7 +131,7 @@ impl<R: CheckpointStore> ConditionalWriter<R> {
     }
 }
 
-impl<R: CheckpointStore> SinkWriter for ConditionalWriter<R> {
+impl<R: CheckpointStore> SinkWriter for ConditionalLaneWriter<R> {
     fn stage<'a>(&'a mut self, _: &'a Arc<ChangeSelection>) -> BoxedFuture<'a, ()> {
         Box::pin(async {
             Err(Error::bug(
@@ -185,13 +185,13 @@ impl<R: CheckpointStore> SinkWriter for ConditionalWriter<R> {
     }
 }
 
-impl<R: CheckpointStore> CommitContext<R> {
+impl<R: CheckpointStore> SharedLaneCommitState<R> {
     /// Sends a commit until it is applied or fails. `positions` are the lane's positions after the commit. If they are
     /// `None`, sends nothing and only reads the lane's state. `before` reports the previous commit's outcome.
     async fn send_until_done(
         &self,
         commit: &LaneCommit,
-        positions: Option<&<R::Lane as LaneCommits>::Positions>,
+        positions: Option<&<R::Lane as LaneCommitSender>::Positions>,
         mut before: Option<CommitOutcomeReceiver>,
     ) -> Result<()> {
         loop {
@@ -225,9 +225,11 @@ impl<R: CheckpointStore> CommitContext<R> {
             }
             // ORDERING: Relaxed, see `commit`.
             let highest = self.highest_commit.load(Ordering::Relaxed);
-            return match CommitState::of(number, commit.number, highest)? {
-                CommitState::Landed => Ok(()),
-                CommitState::Next => Err(Error::bug("the store refused the lane's next commit")),
+            return match CommitSequenceState::of(number, commit.number, highest)? {
+                CommitSequenceState::Landed => Ok(()),
+                CommitSequenceState::Next => {
+                    Err(Error::bug("the store refused the lane's next commit"))
+                }
             };
         }
     }

@@ -13,7 +13,7 @@ use crate::model::{ChangeOp, RowChange, UnixMicros};
 pub type OutputSpan = (usize, usize);
 
 /// Writes the changes of one table.
-pub struct EnvelopeWriter {
+pub struct DebeziumEnvelopeWriter {
     /// For each column: its name as a JSON key, such as `"id":`, and its type.
     fields: Vec<(String, ColumnType)>,
     key: Vec<usize>,
@@ -21,7 +21,7 @@ pub struct EnvelopeWriter {
     source: String,
 }
 
-impl EnvelopeWriter {
+impl DebeziumEnvelopeWriter {
     /// Creates the writer of a table. `connector` is the backend of the source, and `stream` names the topic or the like.
     pub fn new(table: &TableColumns, connector: &str, stream: &str) -> Self {
         let name = if table.name.is_empty() {
@@ -48,13 +48,13 @@ impl EnvelopeWriter {
         &self.fields
     }
 
-    /// Returns the columns of the key, as indices into [`EnvelopeWriter::fields`].
+    /// Returns the columns of the key, as indices into [`DebeziumEnvelopeWriter::fields`].
     pub fn key(&self) -> &[usize] {
         &self.key
     }
 
     /// Appends the envelope of `row` to `out`. `values` has one entry for each column, and `now` is the current time.
-    /// Returns the span that [`EnvelopeWriter::write_fields`] returns.
+    /// Returns the span that [`DebeziumEnvelopeWriter::write_fields`] returns.
     pub fn write(
         &self,
         row: RowChange<'_>,

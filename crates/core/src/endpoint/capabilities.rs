@@ -4,13 +4,13 @@ use std::sync::Arc;
 
 use crate::convert::ItemSizeLimit;
 use crate::error::Result;
-use crate::model::{CheckFinding, Checkpoint, SourceTable, UncomparedData};
+use crate::model::{CheckFinding, Checkpoint, SourceTable, UnverifiedData};
 use crate::source::BoxedFuture;
 use crate::store::RowStore;
 
 /// What a new connection has found out, and an open one cannot.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct FreshLogin {
+pub struct NewConnectionProbe {
     /// Whether the side's name leads to another server than the one that its open connections may have.
     pub has_moved: bool,
     /// What needs an operator there, in one sentence.
@@ -21,8 +21,8 @@ pub struct FreshLogin {
 pub trait BackendInspector: Send + Sync {
     /// Resolves the side's name, reads its secrets and logs in, as a new process would. `run` repeats this every
     /// [`crate::timing::TaskPeriods::fresh_login`].
-    fn log_in(&self) -> BoxedFuture<'_, FreshLogin> {
-        Box::pin(async { Ok(FreshLogin::default()) })
+    fn log_in(&self) -> BoxedFuture<'_, NewConnectionProbe> {
+        Box::pin(async { Ok(NewConnectionProbe::default()) })
     }
 
     /// Begins the logins that `requests` more requests at a time would need. Whoever makes one reports a failed login.
@@ -94,13 +94,13 @@ pub trait BackendInspector: Send + Sync {
 
     /// Lists the data that a comparison of rows does not check, such as a generated column or a table that is not
     /// copied. If `count` is set, also checks that data separately where possible, which may take long.
-    fn unseen(&self, _count: bool) -> BoxedFuture<'_, Vec<UncomparedData>> {
+    fn unseen(&self, _count: bool) -> BoxedFuture<'_, Vec<UnverifiedData>> {
         Box::pin(async { Ok(Vec::new()) })
     }
 
     /// Returns the facts to compare with the other side, such as clock, encoding and the views on `tables`.
-    fn facts<'a>(&'a self, _tables: &'a [Arc<SourceTable>]) -> BoxedFuture<'a, SideSummary> {
-        Box::pin(async { Ok(SideSummary::default()) })
+    fn facts<'a>(&'a self, _tables: &'a [Arc<SourceTable>]) -> BoxedFuture<'a, EndpointSummary> {
+        Box::pin(async { Ok(EndpointSummary::default()) })
     }
 
     /// Returns the table's full name and its replicas. `None` if the backend has no replicas, or if the table does not
@@ -149,7 +149,7 @@ pub trait DatabaseAdmin: Send + Sync {
     fn align<'a>(
         &'a self,
         tables: &'a [Arc<SourceTable>],
-        how: SchemaAlignment,
+        how: SchemaSyncScope,
     ) -> BoxedFuture<'a, Vec<CheckFinding>>;
 
     /// Refreshes the materialized views, without the source. Returns a warning for each that has failed.
@@ -158,7 +158,7 @@ pub trait DatabaseAdmin: Send + Sync {
 
 /// What [`DatabaseAdmin::align`] creates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum SchemaAlignment {
+pub enum SchemaSyncScope {
     /// Nothing.
     Compare,
     /// Nothing, and what [`Self::Replica`] would create is no difference.
@@ -174,7 +174,7 @@ pub type WriteUnits = fn(&[u8], &[u8]) -> Result<u64>;
 
 /// A destination's limit on the size of an item.
 #[derive(Clone, Debug)]
-pub struct ItemCapacity {
+pub struct ItemSizeLimitProbe {
     /// Describes the limit, for messages.
     pub limit: &'static str,
     /// The server's configured limit, as far as it is known. Ignores the backend's fixed limit.
@@ -216,7 +216,7 @@ fn are_replicas(
 
 /// Facts about one side of a copy.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct SideSummary {
+pub struct EndpointSummary {
     /// Seconds by which the server's clock is ahead of this machine's; `None` if there is no server whose clock could
     /// be read.
     pub clock_ahead: Option<i64>,

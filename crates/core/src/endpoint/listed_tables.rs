@@ -15,7 +15,7 @@ impl SinkEndpoint {
     /// Makes a database read the tables that `source` lists at the time of each request.
     pub fn follow_tables_of(&mut self, source: &Arc<dyn RowStore>) {
         if let Some(database) = self.database.clone() {
-            self.store = Arc::new(ListedTables {
+            self.store = Arc::new(ListedTablesStore {
                 source: Arc::clone(source),
                 database,
                 opened: Mutex::default(),
@@ -28,13 +28,13 @@ impl SinkEndpoint {
 /// The source's tables as last seen, and a store that reads these tables from the destination.
 type OpenedTableStore = (Vec<Arc<SourceTable>>, Arc<dyn RowStore>);
 
-struct ListedTables {
+struct ListedTablesStore {
     source: Arc<dyn RowStore>,
     database: Arc<dyn DatabaseAdmin>,
     opened: Mutex<Option<OpenedTableStore>>,
 }
 
-impl ListedTables {
+impl ListedTablesStore {
     /// Returns the store of the whole destination. Opens it again if the source's tables have changed.
     async fn whole(&self) -> Result<Arc<dyn RowStore>> {
         let tables = self.source.tables().await?;
@@ -48,7 +48,7 @@ impl ListedTables {
     }
 }
 
-impl RowStore for ListedTables {
+impl RowStore for ListedTablesStore {
     fn tables(&self) -> BoxedFuture<'_, Vec<Arc<SourceTable>>> {
         Box::pin(async { self.whole().await?.tables().await })
     }

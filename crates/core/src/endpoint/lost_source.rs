@@ -12,7 +12,7 @@ use crate::model::{ChangeBatch, CheckFinding, Checkpoint, Position, SourceTable}
 use crate::source::{BoxedFuture, ChangeStream, Source};
 use crate::store::{RowStore, ScanRange};
 
-struct LostSource;
+struct LostSourceStub;
 
 impl SourceEndpoint {
     /// Makes every request to this source fail at once with a transient error.
@@ -23,8 +23,8 @@ impl SourceEndpoint {
     /// Returns such a source.
     pub fn lost(place: String) -> Self {
         Self {
-            inspector: Arc::new(LostSource),
-            ..Self::new(place, Arc::new(LostSource), Arc::new(LostSource))
+            inspector: Arc::new(LostSourceStub),
+            ..Self::new(place, Arc::new(LostSourceStub), Arc::new(LostSourceStub))
         }
     }
 }
@@ -38,7 +38,7 @@ macro_rules! fail {
     };
 }
 
-impl Source for LostSource {
+impl Source for LostSourceStub {
     fail! {
         head() -> Checkpoint;
         snapshot_position() -> Checkpoint;
@@ -47,7 +47,7 @@ impl Source for LostSource {
     }
 }
 
-impl RowStore for LostSource {
+impl RowStore for LostSourceStub {
     fail! {
         begin() -> ();
         tables() -> Vec<Arc<SourceTable>>;
@@ -60,7 +60,7 @@ impl RowStore for LostSource {
     }
 }
 
-impl BackendInspector for LostSource {
+impl BackendInspector for LostSourceStub {
     fail! {
         identity() -> Option<String>;
         findings() -> Vec<CheckFinding>;

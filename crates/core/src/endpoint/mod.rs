@@ -20,22 +20,23 @@ use std::sync::Arc;
 use serde_json::Value;
 
 pub use self::capabilities::{
-    BackendInspector, DatabaseAdmin, FreshLogin, GlobalTableReplicas, ItemCapacity,
-    ReplicationSlotAdmin, SchemaAlignment, SideSummary, WriteUnits, are_mirrored,
+    BackendInspector, DatabaseAdmin, EndpointSummary, GlobalTableReplicas, ItemSizeLimitProbe,
+    NewConnectionProbe, ReplicationSlotAdmin, SchemaSyncScope, WriteUnits, are_mirrored,
 };
 pub use self::registration::{BackendRegistration, EventCodec, RawConverter, ReadSettings};
-pub use self::scratch_store::{SCRATCH_PREFIX, ScratchSpace, ScratchStore};
+pub use self::scratch_store::{SCRATCH_PREFIX, ScratchStore, ScratchStoreFactory};
 pub use self::settings::{
-    EndpointSettings, PipelineOptions, PipelineSide, SourceManagement, SourceTraits, settings_of,
+    EndpointSettings, PipelineOptions, PipelineSide, SourceCharacteristics, SourceSetupPermissions,
+    settings_of,
 };
 pub use self::topic::{CAPTURE_SILENCE, TopicReader, TopicWriter};
-use crate::control_record::ControlStore;
+use crate::control_record::ControlRecordStore;
 use crate::error::Result;
 use crate::model::SourceTable;
 use crate::sink::Sink;
 use crate::source::Source;
 use crate::store::RowStore;
-use crate::transform::{RowTransform, WithTransform};
+use crate::transform::{RowTransform, TransformedRows};
 
 /// An opened source.
 #[derive(Clone)]
@@ -62,7 +63,7 @@ impl SourceEndpoint {
     /// Returns a source without further capabilities.
     pub fn new(place: String, source: Arc<dyn Source>, store: Arc<dyn RowStore>) -> Self {
         let followed = Arc::clone(&store);
-        let inspector = Arc::new(NothingToInspect);
+        let inspector = Arc::new(NoopInspector);
         Self {
             place,
             source,
@@ -77,9 +78,9 @@ impl SourceEndpoint {
 
     /// Passes all changes and rows through `transform`.
     pub fn transform(&mut self, transform: &Arc<dyn RowTransform>) {
-        self.source = Arc::new(WithTransform::new(Arc::clone(&self.source), transform));
+        self.source = Arc::new(TransformedRows::new(Arc::clone(&self.source), transform));
         for store in [&mut self.store, &mut self.followed] {
-            *store = Arc::new(WithTransform::new(Arc::clone(store), transform));
+            *store = Arc::new(TransformedRows::new(Arc::clone(store), transform));
         }
     }
 }
@@ -92,7 +93,7 @@ pub struct SinkEndpoint {
     /// The table or key prefix that this side uses; empty if the backend does not divide a store that way.
     pub part: String,
     /// Set if the destination can be promoted.
-    pub control: Option<Arc<dyn ControlStore>>,
+    pub control: Option<Arc<dyn ControlRecordStore>>,
     /// Takes the changes.
     pub sink: Arc<dyn Sink>,
     /// Reads the current rows of all tables or keys that the configuration selects.
@@ -106,11 +107,11 @@ pub struct SinkEndpoint {
     /// The access policy that auth servers need after a promotion, if the backend has policies.
     pub server_policy: Option<Value>,
     /// The limit on an item's size, if an item of another backend can exceed it.
-    pub capacity: Option<ItemCapacity>,
+    pub capacity: Option<ItemSizeLimitProbe>,
     /// Set if the destination is a database with tables of any shape.
     pub database: Option<Arc<dyn DatabaseAdmin>>,
     /// Set if a drill can have a store of its own on the same server.
-    pub scratch: Option<Arc<dyn ScratchSpace>>,
+    pub scratch: Option<Arc<dyn ScratchStoreFactory>>,
     /// Set if the destination is a topic.
     pub topic: Option<Arc<dyn TopicWriter>>,
 }
@@ -125,7 +126,7 @@ impl SinkEndpoint {
             sink,
             followed: Arc::clone(&store),
             store,
-            inspector: Arc::new(NothingToInspect),
+            inspector: Arc::new(NoopInspector),
             policy: None,
             server_policy: None,
             capacity: None,
@@ -138,7 +139,7 @@ impl SinkEndpoint {
     /// Passes all rows that are read from the destination through `transform`.
     pub fn transform(&mut self, transform: &Arc<dyn RowTransform>) {
         for store in [&mut self.store, &mut self.followed] {
-            *store = Arc::new(WithTransform::new(Arc::clone(store), transform));
+            *store = Arc::new(TransformedRows::new(Arc::clone(store), transform));
         }
     }
 
@@ -156,6 +157,6 @@ impl SinkEndpoint {
     }
 }
 
-struct NothingToInspect;
+struct NoopInspector;
 
-impl BackendInspector for NothingToInspect {}
+impl BackendInspector for NoopInspector {}

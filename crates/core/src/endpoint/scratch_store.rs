@@ -13,7 +13,7 @@ pub const SCRATCH_PREFIX: &str = "driftless_drill_";
 /// Creates and removes scratch stores on the server of a destination.
 ///
 /// Invariant: a store has its mark of ownership before its first item, and until its last item is gone.
-pub trait ScratchSpace: Send + Sync {
+pub trait ScratchStoreFactory: Send + Sync {
     /// Creates the empty store `name`, and keeps `mark` with it. The only pipeline that fills it has the same name.
     ///
     /// `standby` has the keys of `storage:` with which auth servers would use the destination, or is null. They may

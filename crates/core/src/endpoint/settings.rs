@@ -30,7 +30,7 @@ impl fmt::Display for PipelineSide {
 
 /// What driftless may create at the source.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct SourceManagement {
+pub struct SourceSetupPermissions {
     /// Whether driftless may create the replication slot.
     pub slot: bool,
     /// Whether driftless may create the publication.
@@ -57,7 +57,7 @@ pub struct PipelineOptions<'a> {
     /// Bytes of history that a source may keep for the pipeline.
     pub max_retained: u64,
     /// What driftless may create at the source.
-    pub manage: SourceManagement,
+    pub manage: SourceSetupPermissions,
     /// Number of pipelines with this source.
     pub readers: usize,
     /// Whether a journal keeps the source's changes.
@@ -68,7 +68,7 @@ pub struct PipelineOptions<'a> {
 
 /// What is known about a source before it is opened.
 #[derive(Clone, Debug, Default)]
-pub struct SourceTraits {
+pub struct SourceCharacteristics {
     /// Whether the source deletes old changes even if a destination still needs them. For such a source, driftless
     /// keeps the changes in a journal by default.
     pub forgets: bool,
@@ -170,8 +170,8 @@ pub trait EndpointSettings: Any + fmt::Debug + Send + Sync {
     fn same_store(&self, other: &dyn EndpointSettings) -> Option<&'static str>;
 
     /// Returns what is known about the side as a source.
-    fn traits(&self) -> SourceTraits {
-        SourceTraits::default()
+    fn traits(&self) -> SourceCharacteristics {
+        SourceCharacteristics::default()
     }
 
     /// Describes where or how the stream writes to the destination. For a prefix, the text is `, under "/a/"`. Empty if

@@ -7,9 +7,9 @@
 //! **Positions.** The *resume points* of a batch are the positions from which the source can resume: the ends of its
 //! transactions. A change between two resume points gets its position in one of three ways:
 //!
-//! - [`PositionStepping::Ordinal`]: the previous mark, plus the number of changes since that resume point.
-//! - [`PositionStepping::Key`]: the change's own key. For scans, where a count would not work: a second scan may find other rows.
-//! - [`PositionStepping::Cursor`]: an encoding of the key that sorts in scan order. For scans that are not in bytewise key order.
+//! - [`PositionDerivation::Ordinal`]: the previous mark, plus the number of changes since that resume point.
+//! - [`PositionDerivation::Key`]: the change's own key. For scans, where a count would not work: a second scan may find other rows.
+//! - [`PositionDerivation::Cursor`]: an encoding of the key that sorts in scan order. For scans that are not in bytewise key order.
 //!
 //! Changes after the last resume point belong to a source transaction that is still open. A sink may stage them, but
 //! must not commit them as if they were complete.
@@ -18,7 +18,7 @@ mod edit;
 
 use std::sync::Arc;
 
-pub use edit::{ChangeDraft, ChangeEdit};
+pub use edit::{ChangeEdit, ChangeReplacementParts};
 
 use crate::model::{PartitionId, Position, UnixMicros};
 
@@ -100,7 +100,7 @@ pub struct PackedChange {
     table: u16,
     key: ArenaSpan,
     body: ArenaSpan,
-    /// The row's previous key, if `moved` is set. A batch with [`PositionStepping::Cursor`] stores the cursor here instead.
+    /// The row's previous key, if `moved` is set. A batch with [`PositionDerivation::Cursor`] stores the cursor here instead.
     from: ArenaSpan,
     at: UnixMicros,
 }
@@ -129,7 +129,7 @@ pub struct RowChange<'a> {
 
 /// A position in a batch from which the source can resume.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ResumePoint {
+pub struct BatchResumePoint {
     /// How many changes of the batch are at or before this position.
     pub changes: usize,
     /// The position from which the source can resume.
@@ -138,7 +138,7 @@ pub struct ResumePoint {
 
 /// How to find the position of a change between two resume points.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
-pub enum PositionStepping {
+pub enum PositionDerivation {
     /// The last resume point before the change, plus the number of changes since then.
     #[default]
     Ordinal,
@@ -154,7 +154,7 @@ pub enum PositionStepping {
 pub struct BatchBuffers {
     arena: Vec<u8>,
     changes: Vec<PackedChange>,
-    points: Vec<ResumePoint>,
+    points: Vec<BatchResumePoint>,
     /// If no change has come since the last resume point, [`ChangeBatch::resume_at`] moves that resume point forward instead
     /// of adding a new mark. For each moved mark, this list keeps the index and the original position, where a
     /// transaction ended.
@@ -181,7 +181,7 @@ pub struct ChangeBatch {
     /// The partition that the changes belong to.
     pub partition: PartitionId,
     /// How to find positions between marks.
-    pub steps: PositionStepping,
+    pub steps: PositionDerivation,
     /// The position before the first change.
     base: Position,
     buffers: BatchBuffers,
@@ -257,7 +257,7 @@ impl ChangeBatch {
 
     /// Sets the partition, the position `base` at which the batch begins, and how to find positions between marks. Must
     /// come before the first change.
-    pub fn begin(&mut self, partition: &PartitionId, base: Position, steps: PositionStepping) {
+    pub fn begin(&mut self, partition: &PartitionId, base: Position, steps: PositionDerivation) {
         assert!(
             self.is_empty() && self.buffers.points.is_empty(),
             "a batch must be empty when `begin` is called"
@@ -352,14 +352,14 @@ impl ChangeBatch {
         delete.by_client = true;
     }
 
-    /// Appends a row that a scan found, as a put with a cursor. Only for batches with [`PositionStepping::Cursor`], which the
+    /// Appends a row that a scan found, as a put with a cursor. Only for batches with [`PositionDerivation::Cursor`], which the
     /// store sets before the first change.
     ///
     /// The cursor grows bytewise from row to row and is never empty. It depends on the row's key alone, so that every
     /// scan finds a row at the same position.
     pub fn push_scanned(&mut self, table: u16, key: &[u8], body: &[u8], cursor: &[u8]) {
         debug_assert!(
-            self.steps == PositionStepping::Cursor,
+            self.steps == PositionDerivation::Cursor,
             "the batch must use `Steps::Cursor`"
         );
         self.push_moved(ChangeOp::Put, false, table, key, body, Some(cursor), 0);
@@ -389,7 +389,7 @@ impl ChangeBatch {
                     self.buffers.ends.push((index - 1, before));
                 }
             }
-            _ => self.buffers.points.push(ResumePoint { changes, upto }),
+            _ => self.buffers.points.push(BatchResumePoint { changes, upto }),
         }
     }
 
@@ -453,7 +453,7 @@ impl ChangeBatch {
     }
 
     /// Returns the positions from which the source can resume, in order.
-    pub fn resume_points(&self) -> &[ResumePoint] {
+    pub fn resume_points(&self) -> &[BatchResumePoint] {
         &self.buffers.points
     }
 
@@ -516,16 +516,16 @@ impl ChangeBatch {
             .map(|index| self.row(index))
     }
 
-    /// Returns the position right after the change at `index`. With [`PositionStepping::Ordinal`] that is always the previous mark
+    /// Returns the position right after the change at `index`. With [`PositionDerivation::Ordinal`] that is always the previous mark
     /// plus a count of changes. Even the last change of a transaction does not get the position of the next resume
     /// point.
     pub fn position(&self, index: usize) -> Position {
         match self.steps {
-            PositionStepping::Key => Position::at(self.row(index).key),
-            PositionStepping::Cursor => {
+            PositionDerivation::Key => Position::at(self.row(index).key),
+            PositionDerivation::Cursor => {
                 Position::at(self.buffers.changes[index].from.of(&self.buffers.arena))
             }
-            PositionStepping::Ordinal => {
+            PositionDerivation::Ordinal => {
                 let before = self
                     .buffers
                     .points
@@ -573,7 +573,7 @@ mod tests {
         batch.begin(
             &PartitionId::new("p"),
             Position::at("10").plus(2),
-            PositionStepping::Ordinal,
+            PositionDerivation::Ordinal,
         );
         let table = batch.table(&Arc::default());
         for key in ["a", "b", "c", "d"] {
@@ -594,9 +594,9 @@ mod tests {
         batch.begin(
             &PartitionId::new("!snapshot/1/t"),
             Position::Start,
-            PositionStepping::Key,
+            PositionDerivation::Key,
         );
-        batch.steps = PositionStepping::Cursor;
+        batch.steps = PositionDerivation::Cursor;
         let table = batch.table(&Arc::default());
         batch.push_scanned(table, b"-1", b"body", b"7f");
         batch.push_scanned(table, b"1", b"", b"81");

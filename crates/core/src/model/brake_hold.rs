@@ -60,7 +60,7 @@ pub enum DetectedDamage {
 
 /// The damage that waits behind a hold, as a command has found it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct HeldBacklog {
+pub struct HeldDamageBacklog {
     /// The worst damage of each kind, even if the source has recovered from it.
     pub damages: Vec<DetectedDamage>,
     /// What a resync would destroy now. `None` if the sides were not compared.
@@ -71,7 +71,7 @@ pub struct HeldBacklog {
 
 /// How many items a store had. With it, a reader without the earlier changes can tell what was lost since.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ItemCensus {
+pub struct StoreItemCounts {
     /// When it had them.
     pub at: Timestamp,
     /// The items without expiry, by class.
@@ -80,7 +80,7 @@ pub struct ItemCensus {
     pub vital: usize,
 }
 
-impl ItemCensus {
+impl StoreItemCounts {
     /// LIMIT: classes in a manifest or a checkpoint.
     const RECORDED_CLASSES: usize = 64;
 
@@ -144,7 +144,7 @@ impl DetectedDamage {
     }
 }
 
-impl HeldBacklog {
+impl HeldDamageBacklog {
     /// Adds `damage`, unless as bad a one of its kind is known.
     pub fn note(&mut self, damage: DetectedDamage) {
         match self
@@ -195,7 +195,11 @@ impl BrakeHold {
     }
 
     /// Returns what an operator accepts who has seen this hold and its `backlog`.
-    pub fn acceptance(&self, backlog: &HeldBacklog, consent: ConsentScope) -> DamageAcceptance {
+    pub fn acceptance(
+        &self,
+        backlog: &HeldDamageBacklog,
+        consent: ConsentScope,
+    ) -> DamageAcceptance {
         let named: Vec<_> = self.named().cloned().collect();
         let has_kind = |all: &[DetectedDamage], one: &DetectedDamage| {
             all.iter().any(|any| any.is_same_kind(one))
@@ -404,7 +408,7 @@ mod tests {
     #[test]
     fn only_the_hold_that_was_shown_is_accepted() {
         let shown = hold(lost("users", 30, 100));
-        let acceptance = shown.acceptance(&HeldBacklog::default(), ConsentScope::Shown);
+        let acceptance = shown.acceptance(&HeldDamageBacklog::default(), ConsentScope::Shown);
         assert!(shown.clone().accept(&shown, &acceptance).accepted.is_some());
         assert!(
             hold(lost("roles", 30, 30))
@@ -426,7 +430,7 @@ mod tests {
     #[test]
     fn an_interrupted_resync_does_not_get_its_allowance_twice() {
         let shown = hold(lost("users", 30, 100));
-        let acceptance = shown.acceptance(&HeldBacklog::default(), ConsentScope::Named);
+        let acceptance = shown.acceptance(&HeldDamageBacklog::default(), ConsentScope::Named);
         let accepted = shown.clone().accept(&shown, &acceptance);
         assert_eq!(accepted.uncovered_removal(&lost("users", 10, 80)), None);
         assert_eq!(

@@ -33,7 +33,7 @@ pub struct CheckFinding {
 
 /// Data that a comparison of rows does not check, such as a table that is not copied or a generated column.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct UncomparedData {
+pub struct UnverifiedData {
     /// The data and why it was not checked, in one sentence.
     pub what: String,
     /// What to do about it; empty if no advice is known.
@@ -44,7 +44,7 @@ pub struct UncomparedData {
     pub is_requested: bool,
 }
 
-impl UncomparedData {
+impl UnverifiedData {
     /// Creates an entry for data that was not compared.
     pub fn new(what: impl Into<String>, advice: impl Into<String>) -> Self {
         Self {

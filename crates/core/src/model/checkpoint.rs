@@ -5,7 +5,7 @@ use std::fmt;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
-use crate::model::{CheckpointEntry, PartitionId, Position};
+use crate::model::{CheckpointMarker, PartitionId, Position};
 
 /// Maps partitions to positions. In a sink, everything at or before these positions is durable. In the head of a
 /// source, the positions say how far the source has written. A partition that is missing is at its start.
@@ -92,16 +92,16 @@ impl Checkpoint {
     }
 
     /// Returns the entries that the engine has added to this checkpoint, with their positions.
-    pub fn entries(&self) -> impl Iterator<Item = (CheckpointEntry<'_>, &Position)> {
+    pub fn entries(&self) -> impl Iterator<Item = (CheckpointMarker<'_>, &Position)> {
         self.0
             .iter()
-            .filter_map(|(partition, position)| Some((CheckpointEntry::of(partition)?, position)))
+            .filter_map(|(partition, position)| Some((CheckpointMarker::of(partition)?, position)))
     }
 
     /// Returns the source's lineage, if one is recorded.
     pub fn lineage(&self) -> Option<&str> {
         self.entries().find_map(|(entry, _)| match entry {
-            CheckpointEntry::Lineage(text) => Some(text),
+            CheckpointMarker::Lineage(text) => Some(text),
             _ => None,
         })
     }
@@ -112,10 +112,10 @@ impl Checkpoint {
             .any(|(partition, at)| !partition.is_engine() && at.ordinal() > 0)
     }
 
-    /// Returns the names in all entries of the kind [`CheckpointEntry::Stale`].
+    /// Returns the names in all entries of the kind [`CheckpointMarker::Stale`].
     pub fn stale_tables(&self) -> impl Iterator<Item = &str> {
         self.entries().filter_map(|(entry, _)| {
-            if let CheckpointEntry::Stale(name) = entry {
+            if let CheckpointMarker::Stale(name) = entry {
                 Some(name)
             } else {
                 None

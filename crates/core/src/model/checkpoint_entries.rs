@@ -35,7 +35,7 @@ use crate::model::{Checkpoint, PartitionId, Position, UnixMicros};
 /// Identifies a walk: a scan of one store from end to end. `Snapshot` and `Sweep` hold the number of their generation
 /// (a first copy or a resync). `Clone` holds the number of the `clone` run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum WalkId {
+pub enum FullScanId {
     /// The scan of the source in a first copy or a resync.
     Snapshot(u64),
     /// The scan of the sink in a resync, which removes extra rows.
@@ -47,11 +47,11 @@ pub enum WalkId {
 /// An entry that the engine adds to a checkpoint, beside the source's positions. It is stored as a partition whose name
 /// begins with `!`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum CheckpointEntry<'a> {
+pub enum CheckpointMarker<'a> {
     /// A whole walk.
-    Walk(WalkId),
+    Walk(FullScanId),
     /// One range of a walk, with the name of the range.
-    Range(WalkId, &'a str),
+    Range(FullScanId, &'a str),
     /// The sink was consistent in the generation with this number.
     Settled(u64),
     /// The sink has held a complete copy before, so a new generation resyncs instead of copying everything.
@@ -83,20 +83,20 @@ pub enum CheckpointEntry<'a> {
     Lineage(&'a str),
 }
 
-impl WalkId {
+impl FullScanId {
     /// Returns the walk whose progress `partition` records, or `None` if the partition belongs to no walk.
     pub fn of(partition: &PartitionId) -> Option<Self> {
-        CheckpointEntry::of(partition)?.walk()
+        CheckpointMarker::of(partition)?.walk()
     }
 
     /// Returns the partition that records this walk.
     pub fn id(self) -> PartitionId {
-        CheckpointEntry::Walk(self).id()
+        CheckpointMarker::Walk(self).id()
     }
 
     /// Returns the partition that records the range `name` of this walk.
     pub fn range(self, name: &str) -> PartitionId {
-        CheckpointEntry::Range(self, name).id()
+        CheckpointMarker::Range(self, name).id()
     }
 
     /// Returns the ranges of this walk in `checkpoint`, with their positions.
@@ -104,7 +104,7 @@ impl WalkId {
         checkpoint
             .entries()
             .filter_map(move |(entry, position)| match entry {
-                CheckpointEntry::Range(walk, name) if walk == self => Some((name, position)),
+                CheckpointMarker::Range(walk, name) if walk == self => Some((name, position)),
                 _ => None,
             })
     }
@@ -117,7 +117,7 @@ impl WalkId {
     }
 }
 
-impl<'a> CheckpointEntry<'a> {
+impl<'a> CheckpointMarker<'a> {
     /// Reads an entry from the name of its partition. Returns `None` for a partition of the source.
     pub fn of(partition: &'a PartitionId) -> Option<Self> {
         let name = partition.as_str().strip_prefix('!')?;
@@ -145,9 +145,9 @@ impl<'a> CheckpointEntry<'a> {
             "lineage" => Some(Self::Lineage(rest)),
             _ => {
                 let walk = match kind {
-                    "snapshot" => WalkId::Snapshot,
-                    "sweep" => WalkId::Sweep,
-                    "clone" => WalkId::Clone,
+                    "snapshot" => FullScanId::Snapshot,
+                    "sweep" => FullScanId::Sweep,
+                    "clone" => FullScanId::Clone,
                     _ => return None,
                 };
                 match rest.split_once('/') {
@@ -159,7 +159,7 @@ impl<'a> CheckpointEntry<'a> {
     }
 
     /// Returns the walk of a [`Self::Walk`] or [`Self::Range`], and `None` for any other entry.
-    pub fn walk(self) -> Option<WalkId> {
+    pub fn walk(self) -> Option<FullScanId> {
         if let Self::Walk(walk) | Self::Range(walk, _) = self {
             Some(walk)
         } else {
@@ -173,7 +173,7 @@ impl<'a> CheckpointEntry<'a> {
     }
 }
 
-impl fmt::Display for WalkId {
+impl fmt::Display for FullScanId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Snapshot(number) => write!(f, "!snapshot/{number}"),
@@ -183,7 +183,7 @@ impl fmt::Display for WalkId {
     }
 }
 
-impl fmt::Display for CheckpointEntry<'_> {
+impl fmt::Display for CheckpointMarker<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Walk(walk) => write!(f, "{walk}"),
@@ -214,33 +214,37 @@ mod tests {
     /// change.
     #[test]
     fn names_of_points_are_stable() {
-        let walks = [WalkId::Snapshot(7), WalkId::Sweep(7), WalkId::Clone(7)];
+        let walks = [
+            FullScanId::Snapshot(7),
+            FullScanId::Sweep(7),
+            FullScanId::Clone(7),
+        ];
         let entries = [
-            (CheckpointEntry::Walk(walks[0]), "!snapshot/7"),
+            (CheckpointMarker::Walk(walks[0]), "!snapshot/7"),
             (
-                CheckpointEntry::Range(walks[0], "a/b..c"),
+                CheckpointMarker::Range(walks[0], "a/b..c"),
                 "!snapshot/7/a/b..c",
             ),
-            (CheckpointEntry::Walk(walks[1]), "!sweep/7"),
-            (CheckpointEntry::Range(walks[1], ".."), "!sweep/7/.."),
-            (CheckpointEntry::Walk(walks[2]), "!clone/7"),
-            (CheckpointEntry::Range(walks[2], ""), "!clone/7/"),
-            (CheckpointEntry::Settled(7), "!settled/7"),
-            (CheckpointEntry::Loaded, "!loaded"),
-            (CheckpointEntry::Accepted(17, 3), "!accepted/17/3"),
-            (CheckpointEntry::Left(40, "a/b"), "!left/40/a/b"),
-            (CheckpointEntry::Scope("x"), "!scope/x"),
-            (CheckpointEntry::Table(""), "!table/"),
-            (CheckpointEntry::Table("1/2"), "!table/1/2"),
-            (CheckpointEntry::Ended("table/shard"), "!over/table/shard"),
-            (CheckpointEntry::Replaced, "!replaced"),
-            (CheckpointEntry::Cloned("x/12"), "!cloned/x/12"),
-            (CheckpointEntry::Heartbeat("a/b"), "!heartbeat/a/b"),
-            (CheckpointEntry::Source("x"), "!source/x"),
+            (CheckpointMarker::Walk(walks[1]), "!sweep/7"),
+            (CheckpointMarker::Range(walks[1], ".."), "!sweep/7/.."),
+            (CheckpointMarker::Walk(walks[2]), "!clone/7"),
+            (CheckpointMarker::Range(walks[2], ""), "!clone/7/"),
+            (CheckpointMarker::Settled(7), "!settled/7"),
+            (CheckpointMarker::Loaded, "!loaded"),
+            (CheckpointMarker::Accepted(17, 3), "!accepted/17/3"),
+            (CheckpointMarker::Left(40, "a/b"), "!left/40/a/b"),
+            (CheckpointMarker::Scope("x"), "!scope/x"),
+            (CheckpointMarker::Table(""), "!table/"),
+            (CheckpointMarker::Table("1/2"), "!table/1/2"),
+            (CheckpointMarker::Ended("table/shard"), "!over/table/shard"),
+            (CheckpointMarker::Replaced, "!replaced"),
+            (CheckpointMarker::Cloned("x/12"), "!cloned/x/12"),
+            (CheckpointMarker::Heartbeat("a/b"), "!heartbeat/a/b"),
+            (CheckpointMarker::Source("x"), "!source/x"),
         ];
         for (entry, name) in entries {
             assert_eq!(entry.to_string(), name);
-            assert_eq!(CheckpointEntry::of(&PartitionId::new(name)), Some(entry));
+            assert_eq!(CheckpointMarker::of(&PartitionId::new(name)), Some(entry));
         }
         for other in [
             "pg/7/5/slot",
@@ -250,7 +254,7 @@ mod tests {
             "!unknown/1",
         ] {
             assert_eq!(
-                CheckpointEntry::of(&PartitionId::new(other)),
+                CheckpointMarker::of(&PartitionId::new(other)),
                 None,
                 "{other}"
             );

@@ -55,7 +55,7 @@ impl OwnerId {
 
 /// Settings that belong to the pipeline, not to the process that runs it (invariant 3 in `ARCHITECTURE.md`).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PipelineScope {
+pub struct StoredPipelineSettings {
     /// Backends, layouts and prefixes. The sink refuses a claim with another value.
     pub layout: String,
     /// The tables, exclusions and masks of the copy. If a claim has another value, that counts as a gap: a resync runs.
@@ -64,12 +64,12 @@ pub struct PipelineScope {
     pub lanes: u16,
     /// The part of a journal that a restore or a replay writes. `None` for a pipeline that follows its source.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub history: Option<Box<HistoryRange>>,
+    pub history: Option<Box<JournalReplayRange>>,
 }
 
 /// The range of a journal that a replay or a restore covers. An interrupted one resumes with the same range.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct HistoryRange {
+pub struct JournalReplayRange {
     /// The request, in the words of the command line.
     pub request: String,
     /// Number of the snapshot with which the range begins, if it begins with one.
@@ -96,7 +96,7 @@ pub struct LaneClaim {
     /// The new owner.
     pub owner: OwnerId,
     /// What the pipeline covers.
-    pub scope: PipelineScope,
+    pub scope: StoredPipelineSettings,
     /// The lane's epoch as `Sink::inspect` returned it, or `None` if there was no record. If the epoch has changed
     /// since, the claim fails with [`crate::error::ErrorKind::Fenced`].
     pub seen_epoch: Option<u64>,
@@ -130,7 +130,7 @@ pub struct LaneRecord {
 
 /// The counters of all lanes of a pipeline; see [`PipelineRecord::activity`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct LaneActivity(Vec<[u64; 3]>);
+pub struct LaneActivityCounters(Vec<[u64; 3]>);
 
 /// A sink's record of a pipeline.
 ///
@@ -141,7 +141,7 @@ pub struct PipelineRecord {
     /// The owner that has claimed the pipeline last.
     pub owner: OwnerId,
     /// What the pipeline covers.
-    pub scope: PipelineScope,
+    pub scope: StoredPipelineSettings,
     /// Whether the destination held data that the pipeline did not write; see [`LaneClaim::foreign`].
     pub foreign: bool,
     /// The table or key prefix to which the pipeline writes. Empty if the sink has no such parts.
@@ -157,7 +157,7 @@ pub struct PipelineRecord {
 
 impl PipelineRecord {
     /// Returns the record of a pipeline whose lanes were never claimed.
-    pub fn new(owner: OwnerId, scope: PipelineScope) -> Self {
+    pub fn new(owner: OwnerId, scope: StoredPipelineSettings) -> Self {
         let lanes = vec![LaneRecord::default(); scope.lanes.into()];
         Self {
             owner,
@@ -225,8 +225,8 @@ impl PipelineRecord {
 
     /// Returns a value that changes with each claim, commit and keepalive of any lane. If it stays the same, the
     /// pipeline has no active owner.
-    pub fn activity(&self) -> LaneActivity {
-        LaneActivity(
+    pub fn activity(&self) -> LaneActivityCounters {
+        LaneActivityCounters(
             self.lanes
                 .iter()
                 .map(|lane| [lane.epoch, lane.number, lane.keepalive])

@@ -21,20 +21,20 @@ pub mod versioned_document;
 pub use audit_event::AuditEvent;
 pub use backend::{BackendName, DataLayout, DatasetKind};
 pub use batch::{
-    BatchBuffers, BufferRecycler, ChangeBatch, ChangeDraft, ChangeEdit, ChangeOp, PackedChange,
-    PositionStepping, ResumePoint, RowChange, SourceTable,
+    BatchBuffers, BatchResumePoint, BufferRecycler, ChangeBatch, ChangeEdit, ChangeOp,
+    ChangeReplacementParts, PackedChange, PositionDerivation, RowChange, SourceTable,
 };
 pub use brake_hold::{
-    BrakeHold, ConsentScope, DamageAcceptance, DetectedDamage, HeldBacklog, ItemCensus,
+    BrakeHold, ConsentScope, DamageAcceptance, DetectedDamage, HeldDamageBacklog, StoreItemCounts,
 };
-pub use check_finding::{CheckFinding, FindingSeverity, UncomparedData};
+pub use check_finding::{CheckFinding, FindingSeverity, UnverifiedData};
 pub use checkpoint::Checkpoint;
-pub use checkpoint_entries::{CheckpointEntry, WalkId};
+pub use checkpoint_entries::{CheckpointMarker, FullScanId};
 pub use item::{BackendItem, UnixMicros, commit_time, time};
 pub use key_display::{family, key_digest, shown};
 pub use lane_claim::{
-    HistoryRange, LaneActivity, LaneClaim, LaneRecord, OwnerId, PipelineId, PipelineRecord,
-    PipelineScope,
+    JournalReplayRange, LaneActivityCounters, LaneClaim, LaneRecord, OwnerId, PipelineId,
+    PipelineRecord, StoredPipelineSettings,
 };
 pub use lane_commit::{ChangeSelection, LaneCommit};
 pub use loopback::is_loopback;

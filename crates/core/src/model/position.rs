@@ -10,7 +10,7 @@ use crate::error::{Error, Result};
 ///
 /// The name contains the *lineage* of the sequence, such as a server's identifier and slot, or a file's
 /// identity and log generation. So positions of two lineages are never compared by accident. Names that start with `!`
-/// belong to the engine; [`crate::model::CheckpointEntry`] lists them.
+/// belong to the engine; [`crate::model::CheckpointMarker`] lists them.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct PartitionId(Arc<str>);
 

@@ -22,15 +22,15 @@ use self::row_digests::{PolledChange, RowDigests};
 use crate::batch_pool::BatchPool;
 use crate::error::{Error, ErrorKind, Result};
 use crate::model::{
-    ChangeBatch, ChangeEdit, ChangeOp, Checkpoint, PartitionId, Position, PositionStepping,
+    ChangeBatch, ChangeEdit, ChangeOp, Checkpoint, PartitionId, Position, PositionDerivation,
 };
 use crate::page_reader::PageReader;
 use crate::source::{
-    BoxedFuture, CaptureMethod, CaptureProfile, ChangeStream, CompletenessEvidence, Source,
+    BoxedFuture, CaptureMethod, ChangeStream, CompletenessEvidence, PollingCaptureProfile, Source,
 };
 use crate::store::{RowStore, ScanRange};
 use crate::timing::wall_clock;
-use crate::transform::{RowTransform, WithTransform};
+use crate::transform::{RowTransform, TransformedRows};
 
 /// LIMIT: items of a store that is compared in passes. Each takes about 150 bytes of memory.
 pub const MAX_ITEMS: usize = 2_000_000;
@@ -42,7 +42,7 @@ const IDLE: Duration = Duration::from_millis(50);
 /// What a backend adds to its [`RowStore`], whose single range must be in the bytewise order of its keys.
 pub trait PolledStore: Send + Sync {
     /// Asks the backend about its store. Must be cheap.
-    fn look(&self) -> BoxedFuture<'_, StoreProbe>;
+    fn look(&self) -> BoxedFuture<'_, StoreChangeProbe>;
 
     /// Returns how often to repeat a pass that has read `bytes`, and `took` this long.
     fn pace(&self, bytes: u64, took: Duration) -> PollingInterval;
@@ -58,7 +58,7 @@ pub trait PolledStore: Send + Sync {
 
 /// What a backend knows about its store without a scan.
 #[derive(Default)]
-pub struct StoreProbe {
+pub struct StoreChangeProbe {
     /// Begins the partition's name. It changes if the store is replaced.
     pub lineage: String,
     /// A value that every commit changes, if there is one. It saves the passes over an idle store.
@@ -78,10 +78,10 @@ pub struct PollingInterval {
 
 impl PollingInterval {
     /// Describes passes that each `take` this long.
-    pub fn feed(self, take: Duration) -> CaptureProfile {
+    pub fn feed(self, take: Duration) -> PollingCaptureProfile {
         let delay_seconds = (self.interval + take).as_secs_f64();
         let dollars_a_month = self.dollars_a_month;
-        CaptureProfile {
+        PollingCaptureProfile {
             way: CaptureMethod::Compare,
             evidence: CompletenessEvidence::Observed,
             delay_seconds,
@@ -92,7 +92,7 @@ impl PollingInterval {
 }
 
 /// The passes since one snapshot position.
-struct PollSeries {
+struct PollingSourceState {
     lineage: String,
     partition: PartitionId,
     digests: RowDigests,
@@ -107,16 +107,16 @@ struct PollSeries {
     /// The store's version when the newest pass began.
     version: Option<u64>,
     next_pass: Instant,
-    feed: Option<CaptureProfile>,
+    feed: Option<PollingCaptureProfile>,
 }
 
-impl PollSeries {
+impl PollingSourceState {
     fn request_pass(&mut self) {
         self.requested = self.begun + 1;
     }
 
     /// Returns the number of a pass that has everything that the store has at the time of `look`.
-    fn pass_for(&mut self, look: &StoreProbe) -> u64 {
+    fn pass_for(&mut self, look: &StoreChangeProbe) -> u64 {
         if look.version.is_none() || look.version != self.version {
             self.request_pass();
         }
@@ -128,29 +128,29 @@ impl PollSeries {
     }
 }
 
-type SharedSeries = Arc<Mutex<PollSeries>>;
+type SharedSeries = Arc<Mutex<PollingSourceState>>;
 
 /// All series of this process, with the names of their stores. Pipelines that share a reader open a store each.
-static ALL: Mutex<Vec<(String, Weak<Mutex<PollSeries>>)>> = Mutex::new(Vec::new());
+static ALL: Mutex<Vec<(String, Weak<Mutex<PollingSourceState>>)>> = Mutex::new(Vec::new());
 
 /// Returns `store` for the use of everyone but the [`PollingSource`] with this `name`, which then learn what was read.
 pub fn observed(name: String, store: Arc<dyn RowStore>) -> Arc<dyn RowStore> {
-    Arc::new(WithTransform::new(
+    Arc::new(TransformedRows::new(
         store,
-        &(Arc::new(NoteReads(name)) as Arc<dyn RowTransform>),
+        &(Arc::new(ReadTrackingTransform(name)) as Arc<dyn RowTransform>),
     ))
 }
 
-struct NoteReads(String);
+struct ReadTrackingTransform(String);
 
-impl RowTransform for NoteReads {
+impl RowTransform for ReadTrackingTransform {
     fn before_tail(&self, from: &Checkpoint) -> Option<Arc<dyn RowTransform>> {
         let series = ALL
             .lock()
             .iter()
             .filter_map(|(_, series)| series.upgrade())
             .find(|series| from.names(&series.lock().partition))?;
-        Some(Arc::new(OnlySentRows(series)))
+        Some(Arc::new(SentRowsFilter(series)))
     }
 
     fn rows(&self, batch: &mut ChangeBatch) -> Result<()> {
@@ -178,9 +178,9 @@ impl RowTransform for NoteReads {
 ///
 /// Only a pass gives a row its time in the history. If an initial snapshot copied the row sooner, the replica would hold
 /// it at a time at which the history lacks it, and a rewind to that time would remove it.
-struct OnlySentRows(SharedSeries);
+struct SentRowsFilter(SharedSeries);
 
-impl RowTransform for OnlySentRows {
+impl RowTransform for SentRowsFilter {
     fn rows(&self, batch: &mut ChangeBatch) -> Result<()> {
         let mut series = self.0.lock();
         let sent = parse(&series.sent).map_or(0, |(_, changes, _)| changes);
@@ -195,7 +195,7 @@ impl RowTransform for OnlySentRows {
     }
 }
 
-/// Returns the [`StoreProbe::stamp`] of the last pass in `checkpoint`; `None` if that comes from a change stream.
+/// Returns the [`StoreChangeProbe::stamp`] of the last pass in `checkpoint`; `None` if that comes from a change stream.
 pub fn stamp(checkpoint: &Checkpoint) -> Option<&str> {
     let (_, at) = checkpoint
         .iter()
@@ -248,7 +248,7 @@ impl PollingSource {
 
     /// Makes the first pass, whose rows are no changes.
     async fn begin(&self, lineage: String) -> Result<SharedSeries> {
-        let series = Arc::new(Mutex::new(PollSeries {
+        let series = Arc::new(Mutex::new(PollingSourceState {
             partition: PartitionId::new(format!(
                 "{lineage}/passes-{}",
                 uuid::Uuid::new_v4().simple()
@@ -264,7 +264,7 @@ impl PollingSource {
             next_pass: Instant::now(),
             feed: None,
         }));
-        let mut scanner = PollScanner::new(self, &series, &BatchPool::new(1, PAGE_BYTES));
+        let mut scanner = PollingScanner::new(self, &series, &BatchPool::new(1, PAGE_BYTES));
         while series.lock().finished == 0 {
             scanner.next().await?;
         }
@@ -328,7 +328,7 @@ impl Source for PollingSource {
                 series.finished = finished;
             }
             drop(series);
-            let next = |mut scanner: PollScanner| async move {
+            let next = |mut scanner: PollingScanner| async move {
                 let batch = scanner.next().await;
                 if batch
                     .as_ref()
@@ -342,26 +342,26 @@ impl Source for PollingSource {
                 }
                 Some((batch, scanner))
             };
-            let batches = stream::unfold(PollScanner::new(self, &shared, pool), next).boxed();
-            Ok(Box::new(PassTail {
+            let batches = stream::unfold(PollingScanner::new(self, &shared, pool), next).boxed();
+            Ok(Box::new(PollingChangeStream {
                 series: shared,
                 batches,
             }) as Box<dyn ChangeStream>)
         })
     }
 
-    fn feed(&self) -> Option<CaptureProfile> {
+    fn feed(&self) -> Option<PollingCaptureProfile> {
         self.series()?.lock().feed
     }
 }
 
-struct PassTail {
+struct PollingChangeStream {
     series: SharedSeries,
     /// A stream keeps its future, which makes [`ChangeStream::next`] cancel-safe.
     batches: BoxStream<'static, Result<ChangeBatch>>,
 }
 
-impl ChangeStream for PassTail {
+impl ChangeStream for PollingChangeStream {
     fn next(&mut self) -> BoxedFuture<'_, ChangeBatch> {
         Box::pin(async { self.batches.next().await.expect("the passes never end") })
     }
@@ -376,7 +376,7 @@ impl ChangeStream for PassTail {
 }
 
 /// A pass that is under way.
-struct PollPass {
+struct PollingScanPass {
     range: ScanRange,
     after: Position,
     stamp: String,
@@ -388,14 +388,14 @@ struct PollPass {
 }
 
 /// Makes the passes of one tail.
-struct PollScanner {
+struct PollingScanner {
     source: PollingSource,
     series: SharedSeries,
     pool: BatchPool,
-    pass: Option<PollPass>,
+    pass: Option<PollingScanPass>,
 }
 
-impl PollScanner {
+impl PollingScanner {
     fn new(source: &PollingSource, series: &SharedSeries, pool: &BatchPool) -> Self {
         Self {
             source: source.clone(),
@@ -406,7 +406,7 @@ impl PollScanner {
     }
 
     /// Waits until a pass is due and needed.
-    async fn begin_pass(&self) -> Result<PollPass> {
+    async fn begin_pass(&self) -> Result<PollingScanPass> {
         let mut due = self.series.lock().next_pass;
         loop {
             sleep_until(due).await;
@@ -431,7 +431,7 @@ impl PollScanner {
                 let after = Position::Start;
                 let took = Duration::ZERO;
                 let unsent = VecDeque::new();
-                return Ok(PollPass {
+                return Ok(PollingScanPass {
                     range,
                     after,
                     stamp: look.stamp,
@@ -445,7 +445,7 @@ impl PollScanner {
         }
     }
 
-    async fn read_page(&self, pass: &mut PollPass) -> Result<()> {
+    async fn read_page(&self, pass: &mut PollingScanPass) -> Result<()> {
         let asked = Instant::now();
         let mut pages = PageReader::starting_after(
             &*self.source.store,
@@ -496,7 +496,7 @@ impl PollScanner {
         batch.begin(
             &series.partition,
             series.sent.clone(),
-            PositionStepping::Ordinal,
+            PositionDerivation::Ordinal,
         );
         let table = batch.table(&pass.range.table);
         let found = series.digests.changes;

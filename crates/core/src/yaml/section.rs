@@ -29,12 +29,12 @@ pub struct ConfigFileContext<'a> {
     pub timing: TimingSettings,
     /// Each request for a key so far: the name of its section, the key, and the expected value. The JSON Schema of the
     /// configuration is made from these.
-    pub requests: RefCell<Vec<(String, &'static str, ExpectedValue)>>,
+    pub requests: RefCell<Vec<(String, &'static str, ExpectedConfigType)>>,
 }
 
 /// What a reader expects as the value of a key. A text may always hold `${…}`.
 #[derive(Clone, Debug, PartialEq)]
-pub enum ExpectedValue {
+pub enum ExpectedConfigType {
     /// Anything, unless another request for the key says more.
     Any,
     /// Exactly this.
@@ -157,13 +157,13 @@ impl<'a> ConfigSection<'a> {
     /// Returns the node of a key in this section itself, and marks the key as known. Ignores the defaults.
     pub fn own(&self, key: &'static str) -> Option<&'a YamlNode> {
         self.requested.borrow_mut().push(key);
-        self.record(key, ExpectedValue::Any);
+        self.record(key, ExpectedConfigType::Any);
         let entry = self.entries.iter().find(|entry| entry.key.name == key)?;
         entry.used.set(true);
         (!matches!(entry.node.value, YamlValue::Null)).then_some(entry.node)
     }
 
-    fn record(&self, key: &'static str, expected: ExpectedValue) {
+    fn record(&self, key: &'static str, expected: ExpectedConfigType) {
         self.context
             .requests
             .borrow_mut()
@@ -173,7 +173,7 @@ impl<'a> ConfigSection<'a> {
     /// Returns whether a key has exactly this value, such as `auto` in place of a number.
     pub fn is(&self, key: &'static str, value: impl Into<serde_json::Value>) -> bool {
         let value = value.into();
-        self.record(key, ExpectedValue::Literal(value.clone()));
+        self.record(key, ExpectedConfigType::Literal(value.clone()));
         self.node(key)
             .is_some_and(|node| node.value.json() == value)
     }
@@ -227,7 +227,7 @@ impl<'a> ConfigSection<'a> {
         &self,
         key: &'static str,
         expected: &str,
-        kind: ExpectedValue,
+        kind: ExpectedConfigType,
         parse: impl FnOnce(&str) -> Option<T>,
     ) -> Result<Option<T>> {
         self.record(key, kind.clone());
@@ -236,12 +236,12 @@ impl<'a> ConfigSection<'a> {
         };
         let text = match (&node.value, kind) {
             (YamlValue::Text(text), _) => self.expand(key, text)?,
-            (YamlValue::Bool(_), ExpectedValue::Boolean)
+            (YamlValue::Bool(_), ExpectedConfigType::Boolean)
             | (
                 YamlValue::Int(_),
-                ExpectedValue::Integer | ExpectedValue::Number | ExpectedValue::Size,
+                ExpectedConfigType::Integer | ExpectedConfigType::Number | ExpectedConfigType::Size,
             )
-            | (YamlValue::Float(_), ExpectedValue::Number) => write::written(&node.value),
+            | (YamlValue::Float(_), ExpectedConfigType::Number) => write::written(&node.value),
             _ => return Err(self.mistyped(key, expected, node)),
         };
         parse(&text)
@@ -251,7 +251,9 @@ impl<'a> ConfigSection<'a> {
 
     /// Reads a text, and replaces each `${…}` in it.
     pub fn text(&self, key: &'static str) -> Result<Option<String>> {
-        self.parsed(key, TEXT, ExpectedValue::Text, |text| Some(text.to_owned()))
+        self.parsed(key, TEXT, ExpectedConfigType::Text, |text| {
+            Some(text.to_owned())
+        })
     }
 
     /// Reads a secret: a text that must never be printed, such as a password.
@@ -260,7 +262,7 @@ impl<'a> ConfigSection<'a> {
             .iter()
             .filter(|entry| entry.key.name == key)
             .for_each(|entry| entry.is_secret.set(true));
-        self.record(key, ExpectedValue::Text);
+        self.record(key, ExpectedConfigType::Text);
         match self.node(key) {
             None => Ok(None),
             Some(YamlNode {
@@ -330,7 +332,7 @@ impl<'a> ConfigSection<'a> {
 
     /// Reads `true` or `false`. Also accepts `yes`, `no`, `on` and `off`, as YAML 1.1 does.
     pub fn boolean(&self, key: &'static str) -> Result<Option<bool>> {
-        self.parsed(key, "true or false", ExpectedValue::Boolean, |text| {
+        self.parsed(key, "true or false", ExpectedConfigType::Boolean, |text| {
             text.parse().ok()
         })
     }
@@ -347,7 +349,7 @@ impl<'a> ConfigSection<'a> {
                 .ok()
                 .filter(|value| (least..=most).contains(value))
         };
-        self.parsed(key, &expected, ExpectedValue::Integer, parse)
+        self.parsed(key, &expected, ExpectedConfigType::Integer, parse)
     }
 
     /// Reads a rate per second from `least` to `most`. Returns the interval, which is `1 / rate`.
@@ -359,13 +361,13 @@ impl<'a> ConfigSection<'a> {
                 .ok()
                 .filter(|value| (least..=most).contains(value))
         };
-        let rate = self.parsed(key, &expected, ExpectedValue::Number, parse)?;
+        let rate = self.parsed(key, &expected, ExpectedConfigType::Number, parse)?;
         Ok(rate.map(|rate| Duration::from_secs_f64(1.0 / rate)))
     }
 
     /// Reads a size in bytes, which must be at least `least`.
     pub fn size(&self, key: &'static str, least: u64) -> Result<Option<u64>> {
-        match self.parsed(key, units::SIZE, ExpectedValue::Size, units::size)? {
+        match self.parsed(key, units::SIZE, ExpectedConfigType::Size, units::size)? {
             Some(size) if size < least => {
                 Err(self.wrong(key, format!("must be at least {}MiB", least >> 20)))
             }
@@ -375,7 +377,12 @@ impl<'a> ConfigSection<'a> {
 
     /// Reads a duration, such as `10s`.
     pub fn duration(&self, key: &'static str) -> Result<Option<Duration>> {
-        self.parsed(key, units::DURATION, ExpectedValue::Text, units::duration)
+        self.parsed(
+            key,
+            units::DURATION,
+            ExpectedConfigType::Text,
+            units::duration,
+        )
     }
 
     /// Reads `retention_period`.
@@ -392,7 +399,7 @@ impl<'a> ConfigSection<'a> {
         self.parsed(
             "retention_period",
             "a duration such as 8760h or 7y, or `forever`",
-            ExpectedValue::Text,
+            ExpectedConfigType::Text,
             EventRetention::parse,
         )
     }
@@ -401,7 +408,7 @@ impl<'a> ConfigSection<'a> {
     pub fn choice<T: Copy>(&self, key: &'static str, words: &[(&str, T)]) -> Result<Option<T>> {
         self.record(
             key,
-            ExpectedValue::Choice(words.iter().map(|(word, _)| (*word).to_owned()).collect()),
+            ExpectedConfigType::Choice(words.iter().map(|(word, _)| (*word).to_owned()).collect()),
         );
         let expected = || {
             format!(
@@ -436,7 +443,7 @@ impl<'a> ConfigSection<'a> {
 
     /// Reads a list of texts. A single text counts as a list of one.
     pub fn texts(&self, key: &'static str) -> Result<Option<Vec<String>>> {
-        self.record(key, ExpectedValue::Texts);
+        self.record(key, ExpectedConfigType::Texts);
         const EXPECTED: &str = "a list of texts";
         let nodes = match self.node(key) {
             None => return Ok(None),
@@ -470,9 +477,9 @@ impl<'a> ConfigSection<'a> {
     /// Reads a text, a whole number or a boolean. Replaces each `${…}` in a text.
     pub fn scalar(&self, key: &'static str) -> Result<Option<ConfigScalar>> {
         [
-            ExpectedValue::Text,
-            ExpectedValue::Boolean,
-            ExpectedValue::Integer,
+            ExpectedConfigType::Text,
+            ExpectedConfigType::Boolean,
+            ExpectedConfigType::Integer,
         ]
         .into_iter()
         .for_each(|one| self.record(key, one));
@@ -516,7 +523,7 @@ impl<'a> ConfigSection<'a> {
 
     /// Reads a list of sections. A single section counts as a list of one.
     pub fn sections(&self, key: &'static str) -> Result<Option<Vec<ConfigSection<'a>>>> {
-        self.record(key, ExpectedValue::Sections);
+        self.record(key, ExpectedConfigType::Sections);
         let nodes = match self.node(key) {
             None => return Ok(None),
             Some(
@@ -540,7 +547,7 @@ impl<'a> ConfigSection<'a> {
 
     /// Reads a section inside this one.
     pub fn section(&self, key: &'static str) -> Result<Option<ConfigSection<'a>>> {
-        self.record(key, ExpectedValue::Section);
+        self.record(key, ExpectedConfigType::Section);
         self.node(key)
             .map(|node| ConfigSection::new(self.context, key, node))
             .transpose()

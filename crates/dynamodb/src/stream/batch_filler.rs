@@ -7,7 +7,7 @@ use std::sync::Arc;
 use aws_sdk_dynamodbstreams::types::Record;
 use driftless_core::batch_pool::BatchPool;
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{ChangeBatch, Position, PositionStepping, SourceTable};
+use driftless_core::model::{ChangeBatch, Position, PositionDerivation, SourceTable};
 use driftless_core::store::RowStore as _;
 use tokio::sync::mpsc;
 
@@ -20,7 +20,7 @@ use crate::key_codec::DynamoKeyCodec;
 use crate::store::DynamoStore;
 
 /// Fills batches and sends them to the tail.
-pub(super) struct BatchFiller {
+pub(super) struct StreamBatchFiller {
     pub(super) pool: BatchPool,
     pub(super) out: mpsc::Sender<Result<ChangeBatch>>,
     pub(super) store: DynamoStore,
@@ -31,7 +31,7 @@ pub(super) struct BatchFiller {
     pub(super) overlaps: BTreeMap<String, SnapshotOverlap>,
 }
 
-impl BatchFiller {
+impl StreamBatchFiller {
     /// Sends the records of a page, which follow the position `from`. Returns the position after them. The
     /// page `is_exact` if its reader began at the snapshot position itself.
     ///
@@ -61,7 +61,7 @@ impl BatchFiller {
                 waiting.begin(
                     &shard_offset::partition(&self.arn, shard),
                     at.position(),
-                    PositionStepping::Ordinal,
+                    PositionDerivation::Ordinal,
                 );
             }
             let table = waiting.table(&self.table);
@@ -156,7 +156,7 @@ impl BatchFiller {
         batch.begin(
             &shard_offset::partition(&self.arn, shard),
             from,
-            PositionStepping::Ordinal,
+            PositionDerivation::Ordinal,
         );
         batch
     }

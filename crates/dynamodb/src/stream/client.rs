@@ -1,7 +1,7 @@
 //! Calls the service to read a table's stream, and decides what each error means for the reader.
 //!
 //! AWS allows ten DescribeStream calls a second for a whole account, so this module spaces out its calls. It retries
-//! transient errors only in [`StreamsClient::list`] and [`StreamsClient::prove`]. For pages, [`super::poll_schedule`] decides when to
+//! transient errors only in [`DynamoStreamsClient::list`] and [`DynamoStreamsClient::prove`]. For pages, [`super::poll_schedule`] decides when to
 //! try again. The service deletes old records by its own clock, so this module reads the time from the answers.
 
 use std::fmt::Debug;
@@ -18,8 +18,8 @@ use tokio::time::{Instant, sleep_until};
 use super::lenient_parser;
 use super::shard_lineage::ListedShard;
 use super::shard_offset::ShardOffset;
-use crate::connect::{TableClient, is_transient};
-use crate::errors::{ApiError, DynamoErrorCause, cause};
+use crate::connect::{DynamoTableClient, is_transient};
+use crate::errors::{AwsSdkError, DynamoErrorCause, cause};
 use crate::server_clock::{ServerClockInterceptor, local_time};
 
 /// LIMIT: the shortest time between two calls of DescribeStream. That leaves half of the ten calls a second to the
@@ -36,8 +36,8 @@ const RECORDS: i32 = 1000;
 
 /// Calls the service for the stream of one table. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct StreamsClient {
-    access: TableClient,
+pub(crate) struct DynamoStreamsClient {
+    access: DynamoTableClient,
     /// When DescribeStream may be called again.
     next: Arc<Mutex<Instant>>,
 }
@@ -58,7 +58,7 @@ pub(crate) struct ShardListing {
 
 /// A page of a shard's records.
 #[derive(Debug)]
-pub(crate) struct RecordPage {
+pub(crate) struct ShardRecordPage {
     /// The records, in order.
     pub records: Vec<Record>,
     /// The iterator of the next page; `None` if the shard has ended.
@@ -69,7 +69,7 @@ pub(crate) struct RecordPage {
 
 /// Why a request for a page or for an iterator failed.
 #[derive(Debug)]
-pub(crate) enum ReadError {
+pub(crate) enum ShardReadError {
     /// The iterator is too old. Request another one at the last position.
     Expired,
     /// The service no longer has the records after the position.
@@ -82,16 +82,16 @@ pub(crate) enum ReadError {
     Permanent(Error),
 }
 
-impl StreamsClient {
+impl DynamoStreamsClient {
     /// Creates a client for the stream of a table. Sends no request.
-    pub(crate) fn new(access: &TableClient) -> Self {
+    pub(crate) fn new(access: &DynamoTableClient) -> Self {
         Self {
             access: access.clone(),
             next: Arc::new(Mutex::new(Instant::now())),
         }
     }
 
-    pub(crate) fn access(&self) -> &TableClient {
+    pub(crate) fn access(&self) -> &DynamoTableClient {
         &self.access
     }
 
@@ -153,7 +153,7 @@ impl StreamsClient {
             let answer = answer.map_err(|error| self.translate(ATTEMPT, &error));
             let should_give_up = self
                 .access
-                .should_give_up(asked, matches!(answer, Err(ReadError::Transient(_))));
+                .should_give_up(asked, matches!(answer, Err(ShardReadError::Transient(_))));
             (
                 answer.map(|answer| (answer, clock.second())),
                 should_give_up,
@@ -165,7 +165,10 @@ impl StreamsClient {
             .retry(attempt, |outcome| {
                 matches!(
                     outcome,
-                    (Err(ReadError::Throttled | ReadError::Transient(_)), false)
+                    (
+                        Err(ShardReadError::Throttled | ShardReadError::Transient(_)),
+                        false
+                    )
                 )
             })
             .await;
@@ -196,10 +199,12 @@ impl StreamsClient {
         shard: &str,
         offset: Option<&ShardOffset>,
     ) -> Result<String> {
-        let should_retry = |answer: &Result<String, ReadError>| {
+        let should_retry = |answer: &Result<String, ShardReadError>| {
             matches!(
                 answer,
-                Err(ReadError::Throttled | ReadError::Transient(_) | ReadError::Expired)
+                Err(ShardReadError::Throttled
+                    | ShardReadError::Transient(_)
+                    | ShardReadError::Expired)
             )
         };
         let answer = RetryBackoff::new(PAUSES.0, PAUSES.1)
@@ -213,16 +218,17 @@ impl StreamsClient {
     /// Returns an iterator after `offset`, or without one after the shard's newest record. Does not retry.
     ///
     /// # Errors
-    /// See [`ReadError`].
+    /// See [`ShardReadError`].
     pub(crate) async fn iterator(
         &self,
         stream: &str,
         shard: &str,
         offset: Option<&ShardOffset>,
-    ) -> Result<String, ReadError> {
+    ) -> Result<String, ShardReadError> {
         let attempt = || format!("start to read shard {shard}");
-        let transient = |why: &str| ReadError::Transient(Error::transient(why).during(attempt()));
-        let client = self.access.streams().await.map_err(ReadError::of)?;
+        let transient =
+            |why: &str| ShardReadError::Transient(Error::transient(why).during(attempt()));
+        let client = self.access.streams().await.map_err(ShardReadError::of)?;
         let asked = client
             .get_shard_iterator()
             .stream_arn(stream)
@@ -239,7 +245,7 @@ impl StreamsClient {
             Ok(answer) => answer,
             // The shard does not have this sequence number, so the checkpoint belongs to another stream.
             Err(error) if cause(&error) == DynamoErrorCause::InvalidRequest && number.is_some() => {
-                return Err(ReadError::Lost(lost(
+                return Err(ShardReadError::Lost(lost(
                     &attempt(),
                     "the shard does not have the checkpoint's record",
                 )));
@@ -258,9 +264,13 @@ impl StreamsClient {
     /// Reads the page at `iterator`, with at most [`RECORDS`] records.
     ///
     /// # Errors
-    /// See [`ReadError`].
-    pub(crate) async fn page(&self, shard: &str, iterator: &str) -> Result<RecordPage, ReadError> {
-        let client = self.access.streams().await.map_err(ReadError::of)?;
+    /// See [`ShardReadError`].
+    pub(crate) async fn page(
+        &self,
+        shard: &str,
+        iterator: &str,
+    ) -> Result<ShardRecordPage, ShardReadError> {
+        let client = self.access.streams().await.map_err(ShardReadError::of)?;
         let clock = ServerClockInterceptor::default();
         let asked = client.get_records().shard_iterator(iterator).limit(RECORDS);
         let answer = asked.customize().interceptor(clock.clone()).send().await;
@@ -272,7 +282,7 @@ impl StreamsClient {
             body.and_then(lenient_parser::page)
                 .ok_or_else(|| self.translate(&format!("read shard {shard}"), &error))
         })?;
-        Ok(RecordPage {
+        Ok(ShardRecordPage {
             records: answer.records.unwrap_or_default(),
             next: answer.next_shard_iterator.filter(|next| !next.is_empty()),
             second: clock.second(),
@@ -280,34 +290,36 @@ impl StreamsClient {
     }
 
     /// Decides what an error means for the reader of a stream.
-    fn translate<E: ApiError, R: Debug + 'static>(
+    fn translate<E: AwsSdkError, R: Debug + 'static>(
         &self,
         attempt: &str,
         error: &SdkError<E, R>,
-    ) -> ReadError {
+    ) -> ShardReadError {
         let attempt = &self.access.at_stream(attempt);
         match (error.code().unwrap_or_default(), cause(error)) {
-            ("ExpiredIteratorException", _) => ReadError::Expired,
-            ("TrimmedDataAccessException", _) => ReadError::Lost(lost(
+            ("ExpiredIteratorException", _) => ShardReadError::Expired,
+            ("TrimmedDataAccessException", _) => ShardReadError::Lost(lost(
                 attempt,
                 "the next records are older than a day, so DynamoDB has deleted them",
             )),
             (_, DynamoErrorCause::Missing) => {
-                ReadError::Lost(lost(attempt, "the stream or the shard no longer exists"))
+                ShardReadError::Lost(lost(attempt, "the stream or the shard no longer exists"))
             }
-            (_, DynamoErrorCause::Throttled | DynamoErrorCause::Limit) => ReadError::Throttled,
-            (_, DynamoErrorCause::Unsupported) => ReadError::Permanent(Error::config(format!(
-                "cannot {attempt}: that address does not serve DynamoDB Streams; set `streams_endpoint`"
-            ))),
+            (_, DynamoErrorCause::Throttled | DynamoErrorCause::Limit) => ShardReadError::Throttled,
+            (_, DynamoErrorCause::Unsupported) => {
+                ShardReadError::Permanent(Error::config(format!(
+                    "cannot {attempt}: that address does not serve DynamoDB Streams; set `streams_endpoint`"
+                )))
+            }
             (_, cause) if is_transient(cause) => {
-                ReadError::Transient(self.access.translate(attempt, error))
+                ShardReadError::Transient(self.access.translate(attempt, error))
             }
-            _ => ReadError::Permanent(self.access.translate(attempt, error)),
+            _ => ShardReadError::Permanent(self.access.translate(attempt, error)),
         }
     }
 }
 
-impl ReadError {
+impl ShardReadError {
     fn of(error: Error) -> Self {
         if error.kind().is_transient() {
             Self::Transient(error)
@@ -344,7 +356,7 @@ mod tests {
     use aws_sdk_dynamodbstreams::operation::get_shard_iterator::GetShardIteratorError;
 
     use super::*;
-    use crate::{DynamoOptions, DynamoRole};
+    use crate::{DynamoOptions, DynamoPipelineSide};
 
     #[test]
     fn endpoint_without_streams_is_a_config_error() {
@@ -357,12 +369,12 @@ mod tests {
             DynamoErrorCause::InvalidRequest,
             "it must not be `InvalidRequest`, which means a lost position"
         );
-        let streams = StreamsClient::new(&TableClient::new(&DynamoOptions::new(
+        let streams = DynamoStreamsClient::new(&DynamoTableClient::new(&DynamoOptions::new(
             "stream",
-            DynamoRole::Source,
+            DynamoPipelineSide::Source,
             "table",
         )));
-        let ReadError::Permanent(error) = streams.translate("list shards", &error) else {
+        let ShardReadError::Permanent(error) = streams.translate("list shards", &error) else {
             panic!("the error must be `Permanent`, because a retry does not help")
         };
         assert!(

@@ -16,7 +16,7 @@ use std::time::Duration;
 use driftless_core::batch_pool::BatchPool;
 use driftless_core::error::{Error, ErrorKind, Result};
 use driftless_core::model::{ChangeBatch, Checkpoint, Position};
-use driftless_core::source::{CaptureMethod, CaptureProfile, CompletenessEvidence};
+use driftless_core::source::{CaptureMethod, CompletenessEvidence, PollingCaptureProfile};
 use driftless_core::telemetry::names;
 use futures_util::future::BoxFuture;
 use metrics::gauge;
@@ -24,21 +24,21 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::yield_now;
 use tokio::time::{Instant, sleep_until};
 
-use super::batch_filler::BatchFiller;
-use super::client::{ReadError, RecordPage, ShardListing, StreamsClient, lost};
-use super::head_requests::{EmptyPages, PageTimes, PendingHead, ShardSearchTime};
+use super::batch_filler::StreamBatchFiller;
+use super::client::{DynamoStreamsClient, ShardListing, ShardReadError, ShardRecordPage, lost};
+use super::head_requests::{EmptyPageCounter, PendingHead, ShardPageTimestamps, ShardSearchTime};
 use super::page_requests::{PageRequestOutcome, PendingPageRequests};
-use super::poll_schedule::{PageSize, ShardPollSchedule};
+use super::poll_schedule::{ShardPageFullness, ShardPollSchedule};
 use super::record;
-use super::resume_check::{OpenedStream, refuse_if_trimmed};
+use super::resume_check::{OpenedDynamoStream, refuse_if_trimmed};
 use super::shard_lineage::ShardLineage;
 use super::shard_offset::{
     ShardOffset, {self},
 };
-use super::shared_state::{StreamHeadRequest, StreamState};
-use crate::options::{CaptureSetting, DynamoOptions, SHARED_UNITS};
+use super::shared_state::{SharedStreamState, StreamHeadRequest};
+use crate::options::{DynamoCaptureSetting, DynamoOptions, SHARED_UNITS};
 use crate::server_clock::local_time;
-use crate::{DynamoStore, TableClient, cost};
+use crate::{DynamoStore, DynamoTableClient, cost};
 
 /// After a page with this many records, the shard's next page is requested as soon as the configured pause allows.
 const PLENTY: usize = 100;
@@ -75,9 +75,9 @@ struct ShardReader {
     /// When DynamoDB began to throttle this shard; `None` if it does not throttle it.
     throttled: Option<Instant>,
     /// Counts the empty pages since the shard's last record.
-    empty_pages: EmptyPages,
+    empty_pages: EmptyPageCounter,
     reach: ShardSearchTime,
-    /// Whether the iterator descends from one of [`OpenedStream::latest`].
+    /// Whether the iterator descends from one of [`OpenedDynamoStream::latest`].
     is_exact: bool,
     /// Everything that was written to the shard before this second has been read.
     seen: i64,
@@ -96,9 +96,9 @@ struct DrainedShard {
 type ListingFuture = BoxFuture<'static, Result<(ShardListing, bool)>>;
 
 pub(super) struct DynamoStreamFollower {
-    streams: StreamsClient,
-    shared: Arc<StreamState>,
-    filler: BatchFiller,
+    streams: DynamoStreamsClient,
+    shared: Arc<SharedStreamState>,
+    filler: StreamBatchFiller,
     lineage: ShardLineage,
     readers: BTreeMap<String, ShardReader>,
     drained: BTreeMap<String, DrainedShard>,
@@ -118,21 +118,21 @@ pub(super) struct DynamoStreamFollower {
     find_servers_at: Instant,
     /// What the last head rested on.
     evidence: CompletenessEvidence,
-    /// See [`OpenedStream::created`].
+    /// See [`OpenedDynamoStream::created`].
     created: Option<i64>,
     settle: Duration,
 }
 
 impl DynamoStreamFollower {
     pub(super) fn new(
-        streams: &StreamsClient,
-        shared: &Arc<StreamState>,
+        streams: &DynamoStreamsClient,
+        shared: &Arc<SharedStreamState>,
         pool: &BatchPool,
-        opened: OpenedStream,
+        opened: OpenedDynamoStream,
         head_requests: mpsc::UnboundedReceiver<StreamHeadRequest>,
         out: mpsc::Sender<Result<ChangeBatch>>,
     ) -> Self {
-        let OpenedStream {
+        let OpenedDynamoStream {
             arn,
             created,
             keys,
@@ -143,13 +143,13 @@ impl DynamoStreamFollower {
         } = opened;
         let settle = streams.access().options().stream_settle;
         // These lookups cover two minutes of writes at most. Behind a slow snapshot, they would hold up the stream.
-        let lookups = TableClient::new(&DynamoOptions {
+        let lookups = DynamoTableClient::new(&DynamoOptions {
             read_limit: Some(SHARED_UNITS),
             ..streams.access().options().clone()
         });
         Self {
             pages: PendingPageRequests::new(streams, &arn, pool.count() * pool.batch_bytes()),
-            filler: BatchFiller {
+            filler: StreamBatchFiller {
                 pool: pool.clone(),
                 out,
                 store: DynamoStore::new(&lookups),
@@ -247,7 +247,8 @@ impl DynamoStreamFollower {
             let shared = Arc::clone(&self.shared);
             self.finding_servers = Some(Box::pin(async move { drop(shared.find_servers().await) }));
         }
-        if options.changes == CaptureSetting::Auto && self.shared.readers.lock().has_no_room() {
+        if options.changes == DynamoCaptureSetting::Auto && self.shared.readers.lock().has_no_room()
+        {
             let why = "two auth servers read its stream, and AWS refuses a third reader";
             return Err(lost(&format!("follow table {}", options.table), why));
         }
@@ -263,7 +264,7 @@ impl DynamoStreamFollower {
         let options = self.streams.access().options();
         let may_pause = others.is_wary(now) || way == CaptureMethod::Paused;
         let usual = cost::stream(options, self.readers.len(), others.is_crowded(), may_pause);
-        *self.shared.feed.lock() = Some(CaptureProfile {
+        *self.shared.feed.lock() = Some(PollingCaptureProfile {
             way,
             evidence: self.evidence,
             ..usual
@@ -297,9 +298,9 @@ impl DynamoStreamFollower {
                 self.shared.readers.lock().give_way(Instant::now());
             }
             let empty_pages = if is_resumed {
-                EmptyPages::after(&offset, self.created)
+                EmptyPageCounter::after(&offset, self.created)
             } else {
-                EmptyPages::since(seen)
+                EmptyPageCounter::since(seen)
             };
             let reach = if is_exact {
                 ShardSearchTime(seen)
@@ -421,7 +422,7 @@ impl DynamoStreamFollower {
             .shard_pause(self.shared.readers.lock().is_crowded());
         let page = match page {
             Ok(page) => page,
-            Err(ReadError::Expired) => {
+            Err(ShardReadError::Expired) => {
                 tracing::debug!(
                     shard,
                     "an iterator has expired; driftless requests a new one"
@@ -432,13 +433,13 @@ impl DynamoStreamFollower {
                         format!("{FAILURES} iterators in a row expired before they were used");
                     return Err(Error::transient(what).during(format!("follow shard {shard}")));
                 }
-                reader.empty_pages = EmptyPages::after(&reader.offset, self.created);
+                reader.empty_pages = EmptyPageCounter::after(&reader.offset, self.created);
                 reader.reach = ShardSearchTime::after(&reader.offset, &shard, self.created);
                 reader.is_exact = false;
                 reader.schedule.renewed(now);
                 return Ok(());
             }
-            Err(ReadError::Throttled) => {
+            Err(ShardReadError::Throttled) => {
                 let pipeline = &self.streams.access().options().pipeline;
                 metrics::counter!(names::STREAM_REFUSED, "pipeline" => pipeline.clone())
                     .increment(1);
@@ -459,7 +460,7 @@ impl DynamoStreamFollower {
                 self.shared.readers.lock().refused(now);
                 return Ok(());
             }
-            Err(ReadError::Transient(error)) => {
+            Err(ShardReadError::Transient(error)) => {
                 reader.failures += 1;
                 if reader.failures >= FAILURES {
                     return Err(error);
@@ -468,7 +469,9 @@ impl DynamoStreamFollower {
                 reader.schedule.failed(now, reader.failures);
                 return Ok(());
             }
-            Err(ReadError::Lost(error) | ReadError::Permanent(error)) => return Err(error),
+            Err(ShardReadError::Lost(error) | ShardReadError::Permanent(error)) => {
+                return Err(error);
+            }
         };
         reader.failures = 0;
         self.shared.readers.lock().served(now);
@@ -505,7 +508,7 @@ impl DynamoStreamFollower {
         &mut self,
         shard: &str,
         (asked, now): (Instant, Instant),
-        page: RecordPage,
+        page: ShardRecordPage,
     ) -> Result<()> {
         let Some(reader) = self.readers.get_mut(shard) else {
             return Ok(());
@@ -522,9 +525,11 @@ impl DynamoStreamFollower {
         let second = page.second.unwrap_or_else(local_time);
         let is_current = count == 0 && reader.reach.page(None, second, reader.schedule.least);
         let size = match count {
-            0 if is_current && reader.empty_pages.is_enough(page.second) => PageSize::Nothing,
-            0 | PLENTY.. => PageSize::Plenty,
-            _ => PageSize::Some,
+            0 if is_current && reader.empty_pages.is_enough(page.second) => {
+                ShardPageFullness::Nothing
+            }
+            0 | PLENTY.. => ShardPageFullness::Plenty,
+            _ => ShardPageFullness::Some,
         };
         reader.schedule.answered(now, size);
         // This page takes memory until it is sent, and so does the next one. So request the next one now only if there
@@ -553,7 +558,7 @@ impl DynamoStreamFollower {
         if newest.is_some() {
             reader.reach.page(newest, second, reader.schedule.least);
         }
-        reader.empty_pages = newest.map_or(reader.empty_pages, EmptyPages::since);
+        reader.empty_pages = newest.map_or(reader.empty_pages, EmptyPageCounter::since);
         reader.seen = reader
             .seen
             .max(newest.map_or(0, |newest| newest - MAX_SKEW));
@@ -569,7 +574,7 @@ impl DynamoStreamFollower {
             reader.offset = fresh;
         }
         self.lineage.moved(shard, &reader.offset);
-        let times = PageTimes {
+        let times = ShardPageTimestamps {
             asked,
             second: page.second,
             newest,

@@ -38,7 +38,7 @@ pub(crate) struct PendingHead {
 
 /// The timestamps of one page of records. They show whether the reader has caught up with the shard.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct PageTimes {
+pub(crate) struct ShardPageTimestamps {
     /// When the page was requested.
     pub asked: Instant,
     /// The service's time when it answered, in seconds.
@@ -96,7 +96,7 @@ const MAX_EMPTY_PAGES: u32 = 20;
 
 /// Counts the empty pages of a shard since its last record.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct EmptyPages {
+pub(crate) struct EmptyPageCounter {
     /// The time of the last record that was read, or of the shard's beginning, in seconds of the service's clock.
     since: i64,
     /// How many pages in a row were empty since the last record.
@@ -105,7 +105,7 @@ pub(crate) struct EmptyPages {
     last: Option<Instant>,
 }
 
-impl EmptyPages {
+impl EmptyPageCounter {
     /// Starts a count of empty pages. `second` is the Unix time of the shard's last record, or of the shard's
     /// beginning.
     pub(crate) fn since(second: i64) -> Self {
@@ -127,7 +127,7 @@ impl EmptyPages {
         })
     }
 
-    /// Counts an empty page that was requested at `asked`. If the shard now seems idle (see [`EmptyPages::is_enough`]),
+    /// Counts an empty page that was requested at `asked`. If the shard now seems idle (see [`EmptyPageCounter::is_enough`]),
     /// returns the time at which the previous empty page was requested.
     pub(crate) fn page(&mut self, asked: Instant, second: Option<i64>) -> Option<Instant> {
         self.pages = self.pages.saturating_add(1);
@@ -169,7 +169,7 @@ impl PendingHead {
 
     /// Marks `shard` as passed if a page's `times` show that the reader has caught up. The reader has caught up once it
     /// has read all records from before the request for the head.
-    pub(crate) fn page(&mut self, shard: &str, times: &PageTimes) {
+    pub(crate) fn page(&mut self, shard: &str, times: &ShardPageTimestamps) {
         if times.asked + self.settle >= self.from && self.second.is_none() {
             self.second = times.second;
         }
@@ -216,8 +216,8 @@ mod tests {
         second: i64,
         newest: Option<i64>,
         quiet: Option<Instant>,
-    ) -> PageTimes {
-        PageTimes {
+    ) -> ShardPageTimestamps {
+        ShardPageTimestamps {
             asked,
             second: Some(second),
             newest,
@@ -242,11 +242,12 @@ mod tests {
     #[test]
     fn older_last_record_requires_more_empty_pages() {
         let now = Instant::now();
-        let pages = |mut empty_pages: EmptyPages, second: Option<i64>| {
+        let pages = |mut empty_pages: EmptyPageCounter, second: Option<i64>| {
             let page = |_: &u32| empty_pages.page(now, second).is_some();
             (1..100).find(page).unwrap()
         };
-        let record = |second| EmptyPages::after(&ShardOffset::after("17", second).unwrap(), None);
+        let record =
+            |second| EmptyPageCounter::after(&ShardOffset::after("17", second).unwrap(), None);
         for (ago, expected) in [
             (0, 2),
             (59, 2),
@@ -270,7 +271,7 @@ mod tests {
         // A shard's first record may lie anywhere after its beginning.
         let unread = |created| {
             pages(
-                EmptyPages::after(&ShardOffset::begin(100_000), created),
+                EmptyPageCounter::after(&ShardOffset::begin(100_000), created),
                 Some(100_000),
             )
         };
@@ -278,7 +279,7 @@ mod tests {
             [None, Some(90_000), Some(99_820)].map(unread),
             [MAX_EMPTY_PAGES, MAX_EMPTY_PAGES, 5]
         );
-        assert_eq!(pages(EmptyPages::since(100_000), Some(100_000)), 2);
+        assert_eq!(pages(EmptyPageCounter::since(100_000), Some(100_000)), 2);
     }
 
     #[test]

@@ -34,6 +34,6 @@ mod shared_state;
 mod snapshot_overlap;
 pub(crate) mod tail;
 
-pub(crate) use client::{ReadError, StreamsClient};
+pub(crate) use client::{DynamoStreamsClient, ShardReadError};
 pub(crate) use resume_check::{followable, snapshot_position};
-pub(crate) use shared_state::StreamState;
+pub(crate) use shared_state::SharedStreamState;

@@ -7,7 +7,7 @@ use driftless_core::error::{Error, Result};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
-use super::client::{ReadError, RecordPage, StreamsClient};
+use super::client::{DynamoStreamsClient, ShardReadError, ShardRecordPage};
 use super::shard_offset::ShardOffset;
 
 /// LIMIT: bytes of memory that a page of 1 MB takes while it is parsed. This decides how many pages are requested at
@@ -26,12 +26,12 @@ pub(super) struct PageRequestOutcome {
     /// When the page was requested.
     pub(super) asked: Instant,
     pub(super) iterator: Option<String>,
-    pub(super) page: Result<RecordPage, ReadError>,
+    pub(super) page: Result<ShardRecordPage, ShardReadError>,
 }
 
 /// The page requests of one stream that are in flight.
 pub(super) struct PendingPageRequests {
-    streams: StreamsClient,
+    streams: DynamoStreamsClient,
     arn: String,
     at_once: usize,
     asked: JoinSet<PageRequestOutcome>,
@@ -39,7 +39,7 @@ pub(super) struct PendingPageRequests {
 
 impl PendingPageRequests {
     /// Creates an empty set of requests. The pages in flight may take about `memory` bytes.
-    pub(super) fn new(streams: &StreamsClient, arn: &str, memory: usize) -> Self {
+    pub(super) fn new(streams: &DynamoStreamsClient, arn: &str, memory: usize) -> Self {
         let at_once = (memory / PAGE_BYTES).clamp(1, AT_ONCE);
         Self {
             streams: streams.clone(),

@@ -23,7 +23,7 @@ const HALF_LIFE: Duration = Duration::from_secs(60);
 
 /// How many records a page had. This decides the pause before the next request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum PageSize {
+pub(crate) enum ShardPageFullness {
     /// The next page probably has records: this page had many, or it was empty in the middle of a shard.
     Plenty,
     /// The page had a few records.
@@ -85,15 +85,15 @@ impl ShardPollSchedule {
     }
 
     /// Schedules the next request after a page has arrived.
-    pub(crate) fn answered(&mut self, now: Instant, size: PageSize) {
+    pub(crate) fn answered(&mut self, now: Instant, size: ShardPageFullness) {
         if now >= self.backoff_changed + HALF_LIFE {
             self.backoff /= 2;
             self.backoff_changed = now;
         }
         self.pause = match size {
-            PageSize::Plenty => Duration::ZERO,
-            PageSize::Some => SOON,
-            PageSize::Nothing => (self.pause.max(SOON) * 2).min(self.quiet),
+            ShardPageFullness::Plenty => Duration::ZERO,
+            ShardPageFullness::Some => SOON,
+            ShardPageFullness::Nothing => (self.pause.max(SOON) * 2).min(self.quiet),
         };
         self.answered = Some(now);
         self.due = now + self.pause.max(self.min_pause());
@@ -132,7 +132,7 @@ mod tests {
     fn pauses(
         schedule: &mut ShardPollSchedule,
         now: &mut Instant,
-        size: PageSize,
+        size: ShardPageFullness,
         times: usize,
     ) -> Vec<u128> {
         let mut pauses = Vec::new();
@@ -149,12 +149,21 @@ mod tests {
         let mut now = Instant::now();
         let mut schedule = ShardPollSchedule::new(now, Duration::from_millis(1), QUIET);
         assert_eq!(
-            pauses(&mut schedule, &mut now, PageSize::Nothing, 6),
+            pauses(&mut schedule, &mut now, ShardPageFullness::Nothing, 6),
             [100, 200, 400, 800, 1000, 1000]
         );
-        assert_eq!(pauses(&mut schedule, &mut now, PageSize::Some, 2), [50, 50]);
-        assert_eq!(pauses(&mut schedule, &mut now, PageSize::Plenty, 2), [1, 1]);
-        assert_eq!(pauses(&mut schedule, &mut now, PageSize::Nothing, 1), [100]);
+        assert_eq!(
+            pauses(&mut schedule, &mut now, ShardPageFullness::Some, 2),
+            [50, 50]
+        );
+        assert_eq!(
+            pauses(&mut schedule, &mut now, ShardPageFullness::Plenty, 2),
+            [1, 1]
+        );
+        assert_eq!(
+            pauses(&mut schedule, &mut now, ShardPageFullness::Nothing, 1),
+            [100]
+        );
     }
 
     #[test]
@@ -162,15 +171,18 @@ mod tests {
         let mut now = Instant::now();
         let mut schedule = ShardPollSchedule::new(now, Duration::from_millis(250), QUIET);
         assert_eq!(
-            pauses(&mut schedule, &mut now, PageSize::Plenty, 2),
+            pauses(&mut schedule, &mut now, ShardPageFullness::Plenty, 2),
             [250, 250]
         );
-        schedule.answered(now, PageSize::Nothing);
+        schedule.answered(now, ShardPageFullness::Nothing);
         assert_eq!(schedule.due_for(now) - now, Duration::from_millis(250));
         schedule.renewed(now);
         assert_eq!(schedule.due() - now, Duration::from_millis(250));
         let mut seldom = ShardPollSchedule::new(now, Duration::from_secs(10), QUIET);
-        assert_eq!(pauses(&mut seldom, &mut now, PageSize::Some, 1), [10_000]);
+        assert_eq!(
+            pauses(&mut seldom, &mut now, ShardPageFullness::Some, 1),
+            [10_000]
+        );
         seldom.throttled(now);
         seldom.failed(now, 9);
         assert_eq!(seldom.due() - now, Duration::from_secs(10));
@@ -187,7 +199,7 @@ mod tests {
         let begun = now;
         let mut minutes = Vec::new();
         while (now - begun).as_secs() < 600 {
-            let pause = pauses(&mut schedule, &mut now, PageSize::Some, 1)[0];
+            let pause = pauses(&mut schedule, &mut now, ShardPageFullness::Some, 1)[0];
             if minutes.last() != Some(&pause) {
                 minutes.push(pause);
             }
@@ -203,14 +215,17 @@ mod tests {
             schedule.failed(now, times);
             assert_eq!((schedule.due() - now).as_millis(), expected);
         }
-        assert_eq!(pauses(&mut schedule, &mut now, PageSize::Some, 1), [50]);
+        assert_eq!(
+            pauses(&mut schedule, &mut now, ShardPageFullness::Some, 1),
+            [50]
+        );
     }
 
     #[test]
     fn waiter_does_not_speed_up_a_throttled_shard() {
         let begun = Instant::now();
         let mut schedule = ShardPollSchedule::new(begun, Duration::from_millis(50), QUIET);
-        schedule.answered(begun, PageSize::Nothing);
+        schedule.answered(begun, ShardPageFullness::Nothing);
         let mut now = begun;
         let mut asked = 0;
         while now < begun + Duration::from_secs(60) {
@@ -231,8 +246,8 @@ mod tests {
         let mut now = Instant::now();
         let mut schedule = ShardPollSchedule::new(now, Duration::from_millis(50), QUIET);
         assert_eq!(schedule.due_for(now), now);
-        pauses(&mut schedule, &mut now, PageSize::Nothing, 8);
-        schedule.answered(now, PageSize::Nothing);
+        pauses(&mut schedule, &mut now, ShardPageFullness::Nothing, 8);
+        schedule.answered(now, ShardPageFullness::Nothing);
         assert_eq!(schedule.due_for(now) - now, Duration::from_millis(50));
         let later = now + Duration::from_millis(500);
         assert_eq!(schedule.due_for(later), later);

@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use aws_sdk_dynamodb::primitives::{Blob, DateTime};
 use aws_sdk_dynamodbstreams::types::{Identity, StreamRecord};
-use driftless_core::model::{PartitionId, PositionStepping};
+use driftless_core::model::{PartitionId, PositionDerivation};
 
 use super::*;
-use crate::table_shape::KeyAttributeShape;
+use crate::table_shape::KeyAttributeDefinition;
 
 fn keyed(path: &str) -> std::collections::HashMap<String, Streamed> {
     [
@@ -42,7 +42,7 @@ fn batch() -> (ChangeBatch, u16) {
     batch.begin(
         &PartitionId::new("p"),
         ShardOffset::begin(0).position(),
-        PositionStepping::Ordinal,
+        PositionDerivation::Ordinal,
     );
     let table = batch.table(&Arc::default());
     (batch, table)
@@ -144,7 +144,7 @@ fn stream_record_has_the_same_bytes_as_a_scan() {
 
 #[test]
 fn raw_stream_keys_equal_scanned_keys() {
-    let part = |name: &str, kind| KeyAttributeShape {
+    let part = |name: &str, kind| KeyAttributeDefinition {
         name: name.into(),
         kind,
     };

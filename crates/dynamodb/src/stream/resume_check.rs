@@ -20,16 +20,16 @@ use driftless_core::store::RowStore as _;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use tokio::time::{Instant, sleep};
 
-use super::client::{ReadError, StreamsClient, lost};
+use super::client::{DynamoStreamsClient, ShardReadError, lost};
 use super::shard_lineage::{ShardLineage, ShardProgress, leaves};
 use super::shard_offset::{
     ShardOffset, {self},
 };
-use super::shared_state::StreamState;
-use crate::connect::TableClient;
-use crate::describe_table::{DescribedTable, present};
+use super::shared_state::SharedStreamState;
+use crate::connect::DynamoTableClient;
+use crate::describe_table::{DynamoTableDescription, present};
 use crate::key_codec::DynamoKeyCodec;
-use crate::options::{CaptureSetting, DynamoOptions};
+use crate::options::{DynamoCaptureSetting, DynamoOptions};
 use crate::store::DynamoStore;
 
 /// Seconds for which the service keeps a record.
@@ -44,7 +44,7 @@ const PAUSE: Duration = Duration::from_secs(10);
 /// LIMIT: iterators that are requested at the same time.
 const AT_ONCE: usize = 8;
 
-pub(super) struct OpenedStream {
+pub(super) struct OpenedDynamoStream {
     pub(super) arn: String,
     /// When the stream was turned on, in seconds of the service's clock.
     pub(super) created: Option<i64>,
@@ -63,7 +63,7 @@ pub(super) struct OpenedStream {
 /// # Errors
 /// Refused if there is no stream, or if its records lack the new state of items. If the pipeline has `followed` a
 /// stream before, a missing stream is Transient instead, because an operator may turn the stream on again.
-pub(crate) async fn stream_arn(access: &TableClient, followed: bool) -> Result<String> {
+pub(crate) async fn stream_arn(access: &DynamoTableClient, followed: bool) -> Result<String> {
     let table = present(access).await?;
     match followable(access.options(), &table) {
         Ok(None) => turn_on_stream(access).await,
@@ -82,7 +82,7 @@ pub(crate) async fn stream_arn(access: &TableClient, followed: bool) -> Result<S
 /// Refused if there is no stream, or if its records lack the new state of items.
 pub(crate) fn followable(
     options: &DynamoOptions,
-    table: &DescribedTable,
+    table: &DynamoTableDescription,
 ) -> Result<Option<String>> {
     match table.shape.stream {
         None if options.manage_stream => Ok(None),
@@ -90,7 +90,7 @@ pub(crate) fn followable(
     }
 }
 
-async fn turn_on_stream(access: &TableClient) -> Result<String> {
+async fn turn_on_stream(access: &DynamoTableClient) -> Result<String> {
     let name = access.table();
     let attempt = format!("turn on the stream of table {name}");
     let stream = StreamSpecification::builder()
@@ -138,7 +138,7 @@ fn advice(options: &DynamoOptions) -> String {
     }
 }
 
-fn stream_of(options: &DynamoOptions, table: &DescribedTable) -> Result<String> {
+fn stream_of(options: &DynamoOptions, table: &DynamoTableDescription) -> Result<String> {
     let name = &options.table;
     let advice = advice(options);
     match (table.shape.stream.as_deref(), &table.stream) {
@@ -167,8 +167,8 @@ fn no_stream(options: &DynamoOptions) -> String {
 /// # Errors
 /// As [`stream_arn`].
 pub(crate) async fn snapshot_position(
-    streams: &StreamsClient,
-    shared: &StreamState,
+    streams: &DynamoStreamsClient,
+    shared: &SharedStreamState,
     again: bool,
 ) -> Result<Option<Checkpoint>> {
     let arn = stream_arn(streams.access(), again).await?;
@@ -210,13 +210,13 @@ pub(crate) async fn snapshot_position(
 
 /// Tries to read a shard beside two auth servers, if there is a choice. That saves a resync right after the snapshot.
 async fn has_room(
-    streams: &StreamsClient,
-    shared: &StreamState,
+    streams: &DynamoStreamsClient,
+    shared: &SharedStreamState,
     shard: &str,
     iterator: &str,
 ) -> Result<bool> {
     let options = streams.access().options();
-    if options.changes != CaptureSetting::Auto || shared.is_running() {
+    if options.changes != DynamoCaptureSetting::Auto || shared.is_running() {
         return Ok(true);
     }
     shared.find_servers().await?;
@@ -224,7 +224,7 @@ async fn has_room(
         if shared.readers.lock().has_no_room() {
             return Ok(false);
         }
-        let Err(ReadError::Throttled) = streams.page(shard, iterator).await else {
+        let Err(ShardReadError::Throttled) = streams.page(shard, iterator).await else {
             break;
         };
         shared.readers.lock().refused(Instant::now());
@@ -238,7 +238,10 @@ async fn has_room(
 ///
 /// # Errors
 /// PositionLost if DynamoDB has deleted a record after `from`.
-pub(super) async fn open(streams: &StreamsClient, from: &Checkpoint) -> Result<OpenedStream> {
+pub(super) async fn open(
+    streams: &DynamoStreamsClient,
+    from: &Checkpoint,
+) -> Result<OpenedDynamoStream> {
     let access = streams.access();
     let arn = stream_arn(access, !from.is_empty()).await?;
     let attempt = format!("follow table {}", access.table());
@@ -295,7 +298,7 @@ pub(super) async fn open(streams: &StreamsClient, from: &Checkpoint) -> Result<O
         Error::transient(format!("cannot {attempt}: the table has just been deleted"))
     })?;
     let keys = DynamoKeyCodec::of(access.options().layout, &table)?;
-    Ok(OpenedStream {
+    Ok(OpenedDynamoStream {
         arn,
         created: listing.created,
         keys,
@@ -319,7 +322,7 @@ pub(super) fn refuse_if_trimmed(offset: &ShardOffset, second: i64) -> Result<()>
 }
 
 async fn iterators(
-    streams: &StreamsClient,
+    streams: &DynamoStreamsClient,
     arn: &str,
     ready: Vec<(String, Option<ShardOffset>)>,
 ) -> Result<BTreeMap<String, String>> {

@@ -52,7 +52,7 @@ type ShardParents<'a> = BTreeMap<&'a str, Option<&'a str>>;
 pub(crate) struct StreamGap(pub String);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum ShardStage {
+enum ShardReadStage {
     /// The shard was listed, but its first position was not sent yet.
     Found,
     /// The shard's first position was sent. Its parent may not have ended.
@@ -67,10 +67,10 @@ enum ShardStage {
 }
 
 #[derive(Clone, Debug)]
-struct ShardNode {
+struct ShardLineageNode {
     parent: Option<String>,
     offset: ShardOffset,
-    stage: ShardStage,
+    stage: ShardReadStage,
     /// Whether the lanes must still remember the shard's end.
     keep_end: bool,
     /// Whether this process sent the shard's end.
@@ -79,8 +79,8 @@ struct ShardNode {
     gone: Option<i64>,
 }
 
-impl ShardNode {
-    fn new(parent: Option<String>, offset: ShardOffset, stage: ShardStage) -> Self {
+impl ShardLineageNode {
+    fn new(parent: Option<String>, offset: ShardOffset, stage: ShardReadStage) -> Self {
         Self {
             parent,
             offset,
@@ -102,7 +102,7 @@ const OPEN: i64 = 12 * 3600;
 
 /// The shards of one stream: their parents, and how far each was read.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct ShardLineage(BTreeMap<String, ShardNode>);
+pub(crate) struct ShardLineage(BTreeMap<String, ShardLineageNode>);
 
 impl ShardLineage {
     /// Builds the lineage from a `listing` of the shards. `known` holds each shard's progress according to the lanes'
@@ -126,9 +126,11 @@ impl ShardLineage {
                 )));
             }
             let (offset, stage) = match known {
-                ShardProgress::At(offset) if has_ended => (offset.clone(), ShardStage::EndPending),
-                ShardProgress::At(offset) => (offset.clone(), ShardStage::Announced),
-                ShardProgress::Ended => (ShardOffset::begin(now - OPEN), ShardStage::Ended),
+                ShardProgress::At(offset) if has_ended => {
+                    (offset.clone(), ShardReadStage::EndPending)
+                }
+                ShardProgress::At(offset) => (offset.clone(), ShardReadStage::Announced),
+                ShardProgress::Ended => (ShardOffset::begin(now - OPEN), ShardReadStage::Ended),
                 // `add_listing` adds this shard below, like a new one.
                 ShardProgress::InSomeLanes => continue,
             };
@@ -139,9 +141,9 @@ impl ShardLineage {
                 .map(str::to_owned);
             lineage.0.insert(
                 id.clone(),
-                ShardNode {
-                    keep_end: stage == ShardStage::Ended,
-                    ..ShardNode::new(parent, offset, stage)
+                ShardLineageNode {
+                    keep_end: stage == ShardReadStage::Ended,
+                    ..ShardLineageNode::new(parent, offset, stage)
                 },
             );
         }
@@ -178,10 +180,10 @@ impl ShardLineage {
             if let Some(node) = self.0.get_mut(&shard.id) {
                 node.parent.clone_from(&shard.parent);
             } else if before.contains(shard.id.as_str()) {
-                let node = ShardNode::new(
+                let node = ShardLineageNode::new(
                     shard.parent.clone(),
                     ShardOffset::begin(now - OPEN),
-                    ShardStage::Ended,
+                    ShardReadStage::Ended,
                 );
                 self.0.insert(shard.id.clone(), node);
             }
@@ -209,10 +211,10 @@ impl ShardLineage {
         // that would hide the gap.
         let follows_gap = |id: &str| ancestors(Some(id), &parents).any(|id| refused.contains(id));
         for shard in new.into_iter().filter(|shard| !follows_gap(&shard.id)) {
-            let node = ShardNode::new(
+            let node = ShardLineageNode::new(
                 shard.parent.clone(),
                 ShardOffset::begin(now),
-                ShardStage::Found,
+                ShardReadStage::Found,
             );
             self.0.insert(shard.id.clone(), node);
         }
@@ -222,7 +224,7 @@ impl ShardLineage {
     /// Returns the ancestors of every announced shard. A shard is announced once its first position was sent.
     fn before_known<'a>(&self, parents: &ShardParents<'a>) -> BTreeSet<&'a str> {
         let mut before = BTreeSet::new();
-        let is_remembered = |node: &ShardNode| node.stage != ShardStage::Found;
+        let is_remembered = |node: &ShardLineageNode| node.stage != ShardReadStage::Found;
         for (id, _) in self.0.iter().filter(|(_, node)| is_remembered(node)) {
             let first = parents.get(id.as_str()).copied().flatten();
             for ancestor in ancestors(first, parents) {
@@ -249,7 +251,7 @@ impl ShardLineage {
                 // The parent ended before this child was found. If the service no longer lists the parent, it may have
                 // deleted the child's first records, too.
                 Some(node)
-                    if node.stage == ShardStage::Ended
+                    if node.stage == ShardReadStage::Ended
                         && ancestor == first
                         && !parents.contains_key(first) =>
                 {
@@ -281,12 +283,12 @@ impl ShardLineage {
         let known = |id: &str| {
             self.0
                 .get(id)
-                .filter(|node| node.stage != ShardStage::Found)
+                .filter(|node| node.stage != ShardReadStage::Found)
         };
         let before =
             ancestors(shard.parent.as_deref(), parents).find_map(|id| Some((id, known(id)?)));
         match before {
-            Some((before, node)) if node.stage == ShardStage::Ended && !node.is_ours => {
+            Some((before, node)) if node.stage == ShardReadStage::Ended && !node.is_ours => {
                 let what = format!("a closed shard that follows {before}");
                 Err(StreamGap(format!(
                     "driftless does not know whether it has read shard {}, {what}",
@@ -300,8 +302,8 @@ impl ShardLineage {
     /// Returns the shards to read now, each with the position to start after. A shard is ready once its first position
     /// was sent and its parent has ended.
     pub(crate) fn ready(&self) -> impl Iterator<Item = (&str, &ShardOffset)> {
-        let ready = move |node: &ShardNode| {
-            node.stage == ShardStage::Announced && self.parent_has_ended(node)
+        let ready = move |node: &ShardLineageNode| {
+            node.stage == ShardReadStage::Announced && self.parent_has_ended(node)
         };
         self.0
             .iter()
@@ -309,10 +311,10 @@ impl ShardLineage {
             .map(|(id, node)| (id.as_str(), &node.offset))
     }
 
-    fn parent_has_ended(&self, node: &ShardNode) -> bool {
+    fn parent_has_ended(&self, node: &ShardLineageNode) -> bool {
         // If the parent is unknown, it ended before its child was first remembered.
         let parent = node.parent.as_ref().and_then(|parent| self.0.get(parent));
-        parent.is_none_or(|parent| parent.stage == ShardStage::Ended)
+        parent.is_none_or(|parent| parent.stage == ShardReadStage::Ended)
     }
 
     /// Notes that everything in the shard `id` was sent, up to the position `offset`.
@@ -325,7 +327,7 @@ impl ShardLineage {
     /// Notes that all records of a shard were sent.
     pub(crate) fn drained(&mut self, id: &str) {
         if let Some(node) = self.0.get_mut(id) {
-            node.stage = ShardStage::Drained;
+            node.stage = ShardReadStage::Drained;
         }
     }
 
@@ -342,7 +344,7 @@ impl ShardLineage {
     pub(crate) fn is_found(&self, id: &str) -> bool {
         self.0
             .get(id)
-            .is_some_and(|node| node.stage == ShardStage::Found)
+            .is_some_and(|node| node.stage == ShardReadStage::Found)
     }
 
     /// Returns the *late* shards, each with its first position. A shard is late if it first appeared in a listing after
@@ -351,12 +353,12 @@ impl ShardLineage {
         let found = self
             .0
             .iter()
-            .filter(|(_, node)| node.stage == ShardStage::Found);
-        let late = |(id, node): (&String, &ShardNode)| {
+            .filter(|(_, node)| node.stage == ShardReadStage::Found);
+        let late = |(id, node): (&String, &ShardLineageNode)| {
             let parent = self
                 .0
                 .get(node.parent.as_ref()?)
-                .filter(|parent| parent.stage == ShardStage::Ended)?;
+                .filter(|parent| parent.stage == ShardReadStage::Ended)?;
             Some((id.clone(), ShardOffset::begin(parent.offset.seen())))
         };
         found.filter_map(late).collect()
@@ -367,7 +369,7 @@ impl ShardLineage {
     pub(crate) fn end_pending(&self) -> Vec<String> {
         self.0
             .iter()
-            .filter(|(_, node)| node.stage == ShardStage::EndPending)
+            .filter(|(_, node)| node.stage == ShardReadStage::EndPending)
             .map(|(id, _)| id.clone())
             .collect()
     }
@@ -377,17 +379,17 @@ impl ShardLineage {
         if let Some(node) = self
             .0
             .get_mut(id)
-            .filter(|node| node.stage == ShardStage::Found)
+            .filter(|node| node.stage == ShardReadStage::Found)
         {
             node.offset = offset;
-            node.stage = ShardStage::Announced;
+            node.stage = ShardReadStage::Announced;
         }
     }
 
     /// Notes that the end of a shard was sent. `seen` is a Unix time in seconds: everything written before it was read.
     pub(crate) fn end(&mut self, id: &str, seen: i64) {
         if let Some(node) = self.0.get_mut(id) {
-            node.stage = ShardStage::Ended;
+            node.stage = ShardReadStage::Ended;
             node.keep_end = true;
             node.is_ours = true;
             node.offset = ShardOffset::begin(seen);
@@ -397,8 +399,8 @@ impl ShardLineage {
     /// Lets the lanes forget the end of each shard that was missing from all listings for `long` seconds. `now` is the
     /// time of the service's clock, in seconds.
     pub(crate) fn forget_old_ends(&mut self, now: i64, long: i64) {
-        let is_gone = |node: &ShardNode, long: i64| {
-            node.stage == ShardStage::Ended
+        let is_gone = |node: &ShardLineageNode, long: i64| {
+            node.stage == ShardReadStage::Ended
                 && node
                     .gone
                     .is_some_and(|gone| now.saturating_sub(gone) >= long)
@@ -414,7 +416,7 @@ impl ShardLineage {
     pub(crate) fn ended(&self) -> impl Iterator<Item = &str> {
         self.0
             .iter()
-            .filter(|(_, node)| node.stage == ShardStage::Ended && node.keep_end)
+            .filter(|(_, node)| node.stage == ShardReadStage::Ended && node.keep_end)
             .map(|(id, _)| id.as_str())
     }
 
@@ -422,7 +424,7 @@ impl ShardLineage {
     pub(crate) fn open_shards(&self) -> impl Iterator<Item = (&str, &ShardOffset)> {
         self.0
             .iter()
-            .filter(|(_, node)| node.stage != ShardStage::Ended)
+            .filter(|(_, node)| node.stage != ShardReadStage::Ended)
             .map(|(id, node)| (id.as_str(), &node.offset))
     }
 

@@ -5,14 +5,14 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use driftless_core::error::{Error, Result};
 use driftless_core::model::Checkpoint;
-use driftless_core::source::CaptureProfile;
+use driftless_core::source::PollingCaptureProfile;
 use parking_lot::Mutex;
 use tokio::sync::{OnceCell, mpsc, oneshot, watch};
 use tokio::time::Instant;
 
 use super::reader_limit::OtherStreamReaders;
-use crate::connect::TableClient;
-use crate::read_items::TableReader;
+use crate::connect::DynamoTableClient;
+use crate::read_items::DynamoItemReader;
 
 /// A request for the head.
 pub(super) struct StreamHeadRequest {
@@ -22,35 +22,35 @@ pub(super) struct StreamHeadRequest {
 
 /// A running tail, which answers requests for the head.
 #[derive(Clone)]
-struct RunningTail {
+struct RunningStreamHandle {
     number: u64,
     head_requests: mpsc::UnboundedSender<StreamHeadRequest>,
 }
 
 /// The state that one source and its running tail share.
-pub(crate) struct StreamState {
-    running: watch::Sender<Option<RunningTail>>,
+pub(crate) struct SharedStreamState {
+    running: watch::Sender<Option<RunningStreamHandle>>,
     tails: AtomicU64,
     /// Whether this process has opened a tail, or will open one.
     expected: AtomicBool,
     problem: Mutex<Option<String>>,
-    table: TableReader,
-    /// See [`TableReader::start_lock`].
+    table: DynamoItemReader,
+    /// See [`DynamoItemReader::start_lock`].
     pub(super) start_lock: OnceCell<Option<String>>,
     pub(crate) readers: Mutex<OtherStreamReaders>,
-    pub(crate) feed: Mutex<Option<CaptureProfile>>,
+    pub(crate) feed: Mutex<Option<PollingCaptureProfile>>,
     /// The last snapshot position, and for each of its shards an iterator that begins exactly there.
     pub(super) latest: Mutex<Option<(Checkpoint, BTreeMap<String, String>)>>,
 }
 
-impl StreamState {
-    pub(crate) fn new(access: &TableClient) -> Self {
+impl SharedStreamState {
+    pub(crate) fn new(access: &DynamoTableClient) -> Self {
         Self {
             running: watch::Sender::default(),
             tails: AtomicU64::default(),
             expected: AtomicBool::default(),
             problem: Mutex::default(),
-            table: TableReader::new(access),
+            table: DynamoItemReader::new(access),
             readers: Mutex::new(OtherStreamReaders::new(
                 access.options().timing.periods.give_way,
             )),
@@ -84,12 +84,12 @@ impl StreamState {
         Ok(())
     }
 
-    /// Registers a new tail as the running one. Returns a number that identifies the tail in [`StreamState::end`].
+    /// Registers a new tail as the running one. Returns a number that identifies the tail in [`SharedStreamState::end`].
     pub(super) fn begin(&self, head_requests: mpsc::UnboundedSender<StreamHeadRequest>) -> u64 {
         self.expect(true);
         // ORDERING: Relaxed: each tail only needs a number of its own.
         let number = self.tails.fetch_add(1, Ordering::Relaxed);
-        self.running.send_replace(Some(RunningTail {
+        self.running.send_replace(Some(RunningStreamHandle {
             number,
             head_requests,
         }));

@@ -28,12 +28,12 @@ pub(super) struct SnapshotOverlap {
     /// How many of them were compared with the table.
     compared: usize,
     /// The last doubtful record of each key among those.
-    last: HashMap<Vec<u8>, DoubtfulRecord>,
+    last: HashMap<Vec<u8>, SnapshotOverlapRecord>,
     /// The hashes of the keys of which a doubtful record was sent.
     sent: HashSet<u64>,
 }
 
-struct DoubtfulRecord {
+struct SnapshotOverlapRecord {
     index: usize,
     is_in_table: bool,
 }
@@ -65,8 +65,10 @@ impl SnapshotOverlap {
             if self.is_doubtful(&row) {
                 let is_in_table =
                     bodies.get(row.key).copied() == (row.op == ChangeOp::Put).then_some(row.body);
-                self.last
-                    .insert(row.key.to_vec(), DoubtfulRecord { index, is_in_table });
+                self.last.insert(
+                    row.key.to_vec(),
+                    SnapshotOverlapRecord { index, is_in_table },
+                );
             }
         }
         self.compared = self.waiting.len();
@@ -74,7 +76,8 @@ impl SnapshotOverlap {
 
     /// Whether a record is needed unless its successor is doubtful too.
     pub(super) fn must_wait(&self) -> bool {
-        let is_undecided = |record: &DoubtfulRecord| !record.is_in_table && self.is_needed(record);
+        let is_undecided =
+            |record: &SnapshotOverlapRecord| !record.is_in_table && self.is_needed(record);
         self.waiting.bytes() < WAITING_BYTES && self.last.values().any(is_undecided)
     }
 
@@ -100,7 +103,7 @@ impl SnapshotOverlap {
     }
 
     /// All deletes of a key look alike, so one that was sent may be older than the snapshot, and must be undone.
-    fn is_needed(&self, record: &DoubtfulRecord) -> bool {
+    fn is_needed(&self, record: &SnapshotOverlapRecord) -> bool {
         let row = self.waiting.row(record.index);
         record.is_in_table || row.at >= self.snapshot || self.sent.contains(&hash(row.key))
     }

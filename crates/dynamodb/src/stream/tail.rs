@@ -2,23 +2,23 @@
 
 use std::sync::Arc;
 
-use driftless_core::background_stream::TaskTail;
+use driftless_core::background_stream::BackgroundChangeStream;
 use driftless_core::batch_pool::BatchPool;
 use driftless_core::error::Result;
 use driftless_core::model::Checkpoint;
 use tokio::sync::mpsc;
 
-use super::client::StreamsClient;
+use super::client::DynamoStreamsClient;
 use super::follow::DynamoStreamFollower;
-use super::shared_state::StreamState;
+use super::shared_state::SharedStreamState;
 
 /// Opens the stream after the checkpoint `from`.
 pub(crate) async fn open(
-    streams: &StreamsClient,
-    shared: &Arc<StreamState>,
+    streams: &DynamoStreamsClient,
+    shared: &Arc<SharedStreamState>,
     from: &Checkpoint,
     pool: &BatchPool,
-) -> Result<TaskTail> {
+) -> Result<BackgroundChangeStream> {
     let (mut opened, ()) = tokio::try_join!(biased; super::resume_check::open(streams, from), async {
         // The reader asks again soon, and the stream's own error says more.
         drop(shared.find_servers().await);
@@ -36,5 +36,7 @@ pub(crate) async fn open(
     let at_end = Arc::clone(shared);
     let follow =
         |out| DynamoStreamFollower::new(streams, shared, pool, opened, head_requests, out).run();
-    Ok(TaskTail::start(follow, move || at_end.end(number)))
+    Ok(BackgroundChangeStream::start(follow, move || {
+        at_end.end(number)
+    }))
 }

@@ -2,7 +2,9 @@
 
 use std::sync::Arc;
 
-use driftless_dynamodb::{DynamoRole, DynamoSink, DynamoSource, DynamoStore, TableClient};
+use driftless_dynamodb::{
+    DynamoPipelineSide, DynamoSink, DynamoSource, DynamoStore, DynamoTableClient,
+};
 use driftless_testkit::boto::{name, server, value};
 use driftless_testkit::conformance::{ConformanceRig, RowKind, pipeline};
 
@@ -13,8 +15,8 @@ async fn rig() -> ConformanceRig {
     let from = name("contracts");
     let to = name("copied");
     server.teleport(&from);
-    let access = TableClient::new(&options_at(server, DynamoRole::Source, &from));
-    let copied = TableClient::new(&options_at(server, DynamoRole::Sink, &to));
+    let access = DynamoTableClient::new(&options_at(server, DynamoPipelineSide::Source, &from));
+    let copied = DynamoTableClient::new(&options_at(server, DynamoPipelineSide::Sink, &to));
     ConformanceRig {
         source: Arc::new(DynamoSource::new(&access)),
         store: Arc::new(DynamoStore::new(&access)),

@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use driftless_core::error::ErrorKind;
 use driftless_core::model::{
-    ChangeBatch, ChangeOp, PartitionId, PipelineId, Position, PositionStepping,
+    ChangeBatch, ChangeOp, PartitionId, PipelineId, Position, PositionDerivation,
 };
 use driftless_core::sink::Sink as _;
 use driftless_core::store::RowStore as _;
-use driftless_dynamodb::{DynamoRole, DynamoSink, DynamoStore, TableClient};
+use driftless_dynamodb::{DynamoPipelineSide, DynamoSink, DynamoStore, DynamoTableClient};
 use driftless_testkit::boto::{DynamoServer, name, simulated, value};
 use serde_json::json;
 
@@ -22,15 +22,15 @@ async fn simulator() -> &'static DynamoServer {
 }
 
 fn sink(server: &DynamoServer, table: &str) -> DynamoSink {
-    DynamoSink::new(&TableClient::new(&options_at(
+    DynamoSink::new(&DynamoTableClient::new(&options_at(
         server,
-        DynamoRole::Sink,
+        DynamoPipelineSide::Sink,
         table,
     )))
 }
 
-fn store(server: &DynamoServer, role: DynamoRole, table: &str) -> DynamoStore {
-    DynamoStore::new(&TableClient::new(&options_at(server, role, table)))
+fn store(server: &DynamoServer, role: DynamoPipelineSide, table: &str) -> DynamoStore {
+    DynamoStore::new(&DynamoTableClient::new(&options_at(server, role, table)))
 }
 
 /// Makes the next `times` calls of an operation fail.
@@ -208,7 +208,7 @@ async fn unprocessed_keys_are_requested_again() {
         }
     })
     .await;
-    let store = store(server, DynamoRole::Source, &table);
+    let store = store(server, DynamoPipelineSide::Source, &table);
     let of = store.tables().await.unwrap().remove(0);
     fail(server, "BatchGetItem", "unprocessed", 6).await;
     let asked: Vec<&[u8]> = wanted.iter().map(|key| key.as_bytes()).collect();
@@ -247,7 +247,7 @@ async fn scans_return_each_row_once_despite_refused_and_short_pages() {
             .simulate("options", &json!({ "faults": faults }));
     })
     .await;
-    let store = store(server, DynamoRole::Source, &table);
+    let store = store(server, DynamoPipelineSide::Source, &table);
     let mut seen = Vec::new();
     for range in store.ranges(3).await.unwrap() {
         let mut after = Position::Start;
@@ -256,7 +256,7 @@ async fn scans_return_each_row_once_despite_refused_and_short_pages() {
             page.begin(
                 &PartitionId::new("!scan"),
                 after.clone(),
-                PositionStepping::Key,
+                PositionDerivation::Key,
             );
             let page = store.scan(&range, &after, page, 2_000).await.unwrap();
             seen.extend(
@@ -276,11 +276,11 @@ async fn scans_return_each_row_once_despite_refused_and_short_pages() {
 async fn redpanda_4319_streams_that_share_a_checkpoint_table_stay_separate() {
     let server = simulator().await;
     let table = name("namespaces");
-    let mut options = options_at(server, DynamoRole::Sink, &name("beside"));
+    let mut options = options_at(server, DynamoPipelineSide::Sink, &name("beside"));
     options.checkpoints = format!("{table}_driftless");
     let sinks = [
         sink(server, &table),
-        DynamoSink::new(&TableClient::new(&options)),
+        DynamoSink::new(&DynamoTableClient::new(&options)),
     ];
     for (sink, (name, last)) in sinks.iter().zip([("first", 3), ("second", 1)]) {
         let (record, mut writer) = sink.claim(&claim(name, None)).await.unwrap();
@@ -310,10 +310,10 @@ async fn forgetting_a_stream_removes_only_its_own_records() {
     let server = simulator().await;
     let table = name("left");
     let ours = format!("{table}_driftless");
-    let mut options = options_at(server, DynamoRole::Sink, &name("beside"));
+    let mut options = options_at(server, DynamoPipelineSide::Sink, &name("beside"));
     options.checkpoints.clone_from(&ours);
     let one = sink(server, &table);
-    let other = DynamoSink::new(&TableClient::new(&options));
+    let other = DynamoSink::new(&DynamoTableClient::new(&options));
     let first = PipelineId::new("first");
     let second = PipelineId::new("second");
     for (sink, name) in [(&one, "first"), (&other, "second")] {

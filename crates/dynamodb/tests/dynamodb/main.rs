@@ -12,12 +12,12 @@ mod types;
 mod writing;
 
 use driftless_core::yaml::SecretString;
-use driftless_dynamodb::{DynamoOptions, DynamoRole};
+use driftless_dynamodb::{DynamoOptions, DynamoPipelineSide};
 use driftless_testkit::boto::{DynamoServer, SECRET};
 use driftless_testkit::timing::timing;
 
 /// Options for a table.
-fn options_at(server: &DynamoServer, role: DynamoRole, table: &str) -> DynamoOptions {
+fn options_at(server: &DynamoServer, role: DynamoPipelineSide, table: &str) -> DynamoOptions {
     DynamoOptions {
         region: Some("us-east-1".into()),
         endpoint: Some(server.url()),

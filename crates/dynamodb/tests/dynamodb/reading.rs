@@ -1,8 +1,8 @@
 //! How many requests it takes to read a cluster's table, as a whole or by keys.
 
-use driftless_core::model::{ChangeBatch, PartitionId, Position, PositionStepping};
+use driftless_core::model::{ChangeBatch, PartitionId, Position, PositionDerivation};
 use driftless_core::store::RowStore as _;
-use driftless_dynamodb::{DynamoRole, DynamoStore, TableClient};
+use driftless_dynamodb::{DynamoPipelineSide, DynamoStore, DynamoTableClient};
 use driftless_testkit::boto::{DynamoServer, simulated, value};
 use serde_json::json;
 
@@ -31,9 +31,9 @@ async fn filled(table: &'static str) -> (&'static DynamoServer, DynamoStore) {
     .await;
     (
         server,
-        DynamoStore::new(&TableClient::new(&options_at(
+        DynamoStore::new(&DynamoTableClient::new(&options_at(
             server,
-            DynamoRole::Source,
+            DynamoPipelineSide::Source,
             table,
         ))),
     )
@@ -57,7 +57,11 @@ async fn a_page_takes_at_most_two_queries() {
     let mut after = Position::Start;
     while after != Position::End {
         let mut page = ChangeBatch::unpooled();
-        page.begin(&PartitionId::new("p"), after.clone(), PositionStepping::Key);
+        page.begin(
+            &PartitionId::new("p"),
+            after.clone(),
+            PositionDerivation::Key,
+        );
         let page = store.scan(&range, &after, page, BYTES).await.unwrap();
         assert!(page.bytes() < 2 * BYTES, "{} bytes", page.bytes());
         pages += 1;

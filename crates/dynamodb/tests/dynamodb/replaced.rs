@@ -1,9 +1,9 @@
 //! A claim notices that the destination table is no longer the one that its record describes.
 
-use driftless_core::model::{CheckpointEntry, DataLayout, PartitionId};
+use driftless_core::model::{CheckpointMarker, DataLayout, PartitionId};
 use driftless_core::sink::Sink as _;
 use driftless_core::store::RowStore as _;
-use driftless_dynamodb::{DynamoRole, DynamoSink, DynamoStore, TableClient};
+use driftless_dynamodb::{DynamoPipelineSide, DynamoSink, DynamoStore, DynamoTableClient};
 use driftless_testkit::boto::{name, server};
 use serde_json::json;
 
@@ -18,22 +18,22 @@ async fn the_replacement_of_a_raw_table_created_after_the_claim_is_detected() {
     blocking(move || server().teleport(&made)).await;
     let side = |role, table: &str| {
         let options = options_at(server(), role, table);
-        TableClient::new(&driftless_dynamodb::DynamoOptions {
+        DynamoTableClient::new(&driftless_dynamodb::DynamoOptions {
             layout: DataLayout::Raw,
             ..options
         })
     };
-    let tables = DynamoStore::new(&side(DynamoRole::Source, &from))
+    let tables = DynamoStore::new(&side(DynamoPipelineSide::Source, &from))
         .tables()
         .await
         .unwrap();
-    let sink = DynamoSink::new(&side(DynamoRole::Sink, &to));
+    let sink = DynamoSink::new(&side(DynamoPipelineSide::Sink, &to));
     let (_, mut writer) = sink.claim(&claim("raw", None)).await.unwrap();
     sink.prepare(&tables, true).await.unwrap();
     writer.commit(commit(1, &[])).await.unwrap();
     let replaced = async |seen: u64| {
         let (record, _) = sink.claim(&claim("raw", Some(seen))).await.unwrap();
-        let is_replaced = record.checkpoint.names(&CheckpointEntry::Replaced.id());
+        let is_replaced = record.checkpoint.names(&CheckpointMarker::Replaced.id());
         assert_ne!(
             record.checkpoint.names(&PartitionId::new("p")),
             is_replaced,

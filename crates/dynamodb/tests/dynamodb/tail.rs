@@ -10,7 +10,7 @@ use driftless_core::error::ErrorKind;
 use driftless_core::model::{ChangeOp, Checkpoint, PartitionId, Position};
 use driftless_core::source::{ChangeStream, Source as _};
 use driftless_core::yaml::SecretString;
-use driftless_dynamodb::{DynamoOptions, DynamoRole, DynamoSource, TableClient};
+use driftless_dynamodb::{DynamoOptions, DynamoPipelineSide, DynamoSource, DynamoTableClient};
 use driftless_testkit::simulated_dynamodb::{OtherReader, SimulatedDynamo, TABLE};
 use driftless_testkit::test_size::{figure, full};
 use driftless_testkit::until::PATIENCE;
@@ -25,7 +25,7 @@ fn options(source: &SimulatedDynamo) -> DynamoOptions {
         keys: Some((SecretString::new("test"), SecretString::new("planted-9"))),
         stream_settle: Duration::from_millis(30),
         reader_pause: Duration::from_millis(1),
-        ..DynamoOptions::new("test", DynamoRole::Source, TABLE)
+        ..DynamoOptions::new("test", DynamoPipelineSide::Source, TABLE)
     }
 }
 
@@ -58,7 +58,7 @@ impl TestStreamReader {
     }
 
     async fn begin_as(options: &DynamoOptions) -> Self {
-        let source = DynamoSource::new(&TableClient::new(options));
+        let source = DynamoSource::new(&DynamoTableClient::new(options));
         let snapshot_position = source.snapshot_position().await.unwrap();
         Self::open(source, snapshot_position).await.unwrap()
     }
@@ -85,7 +85,7 @@ impl TestStreamReader {
     async fn again(mut self, from: &SimulatedDynamo) -> Result<Self, driftless_core::error::Error> {
         let got = std::mem::take(&mut self.got);
         let next = Self::open(
-            DynamoSource::new(&TableClient::new(&options(from))),
+            DynamoSource::new(&DynamoTableClient::new(&options(from))),
             self.stop(),
         )
         .await?;
@@ -144,9 +144,9 @@ impl TestStreamReader {
 
     /// Requests the head from the running reader, and reads the tail until the head is known.
     async fn head(&mut self) -> Checkpoint {
-        let source = DynamoSource::new(&TableClient::new(&DynamoOptions::new(
+        let source = DynamoSource::new(&DynamoTableClient::new(&DynamoOptions::new(
             "none",
-            DynamoRole::Source,
+            DynamoPipelineSide::Source,
             TABLE,
         )));
         let source = std::mem::replace(&mut self.source, source);
@@ -174,7 +174,7 @@ impl TestStreamReader {
 /// Fails unless reading from this checkpoint is a gap. Returns the error message.
 async fn lost(source: &SimulatedDynamo, ledger: Checkpoint) -> String {
     let again = TestStreamReader::open(
-        DynamoSource::new(&TableClient::new(&options(source))),
+        DynamoSource::new(&DynamoTableClient::new(&options(source))),
         ledger,
     )
     .await;
@@ -328,7 +328,7 @@ pub async fn head_is_behind_empty_pages(pages: u64) -> bool {
     source.service.advance(3 * HOUR);
     source.put("/a", b"2", None);
     let mut reading = TestStreamReader::open(
-        DynamoSource::new(&TableClient::new(&options(&source))),
+        DynamoSource::new(&DynamoTableClient::new(&options(&source))),
         ledger,
     )
     .await
@@ -462,7 +462,7 @@ async fn a_child_shard_listed_long_after_its_sibling_is_read() {
         ..options(&source)
     };
     let opened = TestStreamReader::open(
-        DynamoSource::new(&TableClient::new(&late)),
+        DynamoSource::new(&DynamoTableClient::new(&late)),
         Checkpoint::default(),
     )
     .await;
@@ -749,7 +749,7 @@ async fn an_expired_item_arrives_as_a_delete() {
 async fn teleport_25170_one_auth_server_is_not_throttled_beside_our_reader() {
     // Virtual time runs at real speed, with the service's limits. A slow machine only makes the requests rarer.
     let source = SimulatedDynamo::start(&json!({}), 1);
-    let reader_pause = DynamoOptions::new("test", DynamoRole::Source, TABLE).reader_pause;
+    let reader_pause = DynamoOptions::new("test", DynamoPipelineSide::Source, TABLE).reader_pause;
     let mut reading = TestStreamReader::begin_as(&DynamoOptions {
         reader_pause,
         ..options(&source)

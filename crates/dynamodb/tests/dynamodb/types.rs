@@ -5,11 +5,11 @@ use std::sync::Arc;
 use driftless_core::error::ErrorKind;
 use driftless_core::model::{
     ChangeBatch, ChangeOp, ChangeSelection, DataLayout, LaneClaim, LaneCommit, OwnerId, PipelineId,
-    PipelineScope,
+    StoredPipelineSettings,
 };
 use driftless_core::sink::Sink as _;
 use driftless_core::store::RowStore as _;
-use driftless_dynamodb::{DynamoRole, DynamoSink, DynamoStore, TableClient};
+use driftless_dynamodb::{DynamoPipelineSide, DynamoSink, DynamoStore, DynamoTableClient};
 use driftless_testkit::boto::name;
 use driftless_testkit::dynamodb_attributes::{item, put_at, servers, sorted_at, table};
 use serde_json::json;
@@ -48,7 +48,7 @@ async fn every_update_is_copied_as_the_whole_item() {
         let options = |role, table: &str| {
             let mut options = options_at(server, role, table);
             options.layout = DataLayout::Raw;
-            TableClient::new(&options)
+            DynamoTableClient::new(&options)
         };
         let made = from.clone();
         let key = json!({"h": {"N": "1.50"}, "r": {"B": {"bytes": "AP8="}}});
@@ -58,9 +58,9 @@ async fn every_update_is_copied_as_the_whole_item() {
             put_at(server, &made, &[whole]);
         })
         .await;
-        let store = DynamoStore::new(&options(DynamoRole::Source, &from));
-        let sink = DynamoSink::new(&options(DynamoRole::Sink, &to));
-        let scope = PipelineScope {
+        let store = DynamoStore::new(&options(DynamoPipelineSide::Source, &from));
+        let sink = DynamoSink::new(&options(DynamoPipelineSide::Sink, &to));
+        let scope = StoredPipelineSettings {
             layout: "raw".into(),
             extent: String::new(),
             lanes: 1,
@@ -137,7 +137,7 @@ async fn first_key(store: &DynamoStore) -> Vec<u8> {
     page.begin(
         &driftless_core::model::PartitionId::new("!scan"),
         driftless_core::model::Position::Start,
-        driftless_core::model::PositionStepping::Key,
+        driftless_core::model::PositionDerivation::Key,
     );
     let page = store
         .scan(

@@ -5,11 +5,11 @@ use std::sync::Arc;
 use driftless_core::error::ErrorKind;
 use driftless_core::model::{
     BackendItem, ChangeBatch, ChangeOp, ChangeSelection, Checkpoint, LaneClaim, LaneCommit,
-    OwnerId, PartitionId, PipelineId, PipelineScope, Position,
+    OwnerId, PartitionId, PipelineId, Position, StoredPipelineSettings,
 };
 use driftless_core::sink::Sink as _;
 use driftless_dynamodb::teleport_item::from_item;
-use driftless_dynamodb::{DynamoRole, DynamoSink, TableClient};
+use driftless_dynamodb::{DynamoPipelineSide, DynamoSink, DynamoTableClient};
 use driftless_testkit::boto::{name, server, value};
 use driftless_testkit::teleport::now_us;
 use serde_json::json;
@@ -17,7 +17,7 @@ use serde_json::json;
 use crate::options_at;
 
 pub fn claim(pipeline: &str, seen_epoch: Option<u64>) -> LaneClaim {
-    let scope = PipelineScope {
+    let scope = StoredPipelineSettings {
         layout: "teleport".into(),
         extent: String::new(),
         lanes: 1,
@@ -37,9 +37,9 @@ pub fn claim(pipeline: &str, seen_epoch: Option<u64>) -> LaneClaim {
 }
 
 fn sink(table: &str) -> DynamoSink {
-    DynamoSink::new(&TableClient::new(&options_at(
+    DynamoSink::new(&DynamoTableClient::new(&options_at(
         server(),
-        DynamoRole::Sink,
+        DynamoPipelineSide::Sink,
         table,
     )))
 }
@@ -261,10 +261,10 @@ async fn a_table_belongs_to_one_pipeline_and_a_pipeline_to_one_table() {
         refused.to_string().contains("belongs to pipeline one"),
         "{refused}"
     );
-    let mut options = options_at(server(), DynamoRole::Sink, &name("another"));
+    let mut options = options_at(server(), DynamoPipelineSide::Sink, &name("another"));
     options.checkpoints = format!("{table}_driftless");
     options.pipeline = "one".into();
-    let access = TableClient::new(&options);
+    let access = DynamoTableClient::new(&options);
     let other = DynamoSink::new(&access);
     let refused = other
         .claim(&claim("one", Some(1)))

@@ -10,12 +10,12 @@ use crate::key_hash::key_hash;
 /// A digest of a set of keys, independent of their order. Items that expire are left out, because they disappear by
 /// themselves.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct KeyDigest {
+pub struct KeySetDigest {
     count: u64,
     sum: u64,
 }
 
-impl KeyDigest {
+impl KeySetDigest {
     /// Adds the keys of a page.
     pub(crate) fn add(
         &mut self,
@@ -47,7 +47,7 @@ impl KeyDigest {
     }
 }
 
-impl std::fmt::Display for KeyDigest {
+impl std::fmt::Display for KeySetDigest {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{}-{:016x}", self.count, self.sum)
     }

@@ -18,7 +18,7 @@ const FIRST: usize = 256;
 const BYTES: usize = 4 << 20;
 
 /// Decides which keys to request next. Pure.
-struct LookupChunker {
+struct KeyLookupChunker {
     /// Indices of the keys still to request. Each request takes its indices from the end of this list.
     left: Vec<usize>,
     /// How many indices of `left` to request next.
@@ -27,7 +27,7 @@ struct LookupChunker {
     each: usize,
 }
 
-impl LookupChunker {
+impl KeyLookupChunker {
     fn new(count: usize) -> Self {
         let step = count.div_ceil(FIRST).max(1);
         let (first, others): (Vec<_>, Vec<_>) =
@@ -58,7 +58,7 @@ pub(crate) struct KeyLookup<'a> {
     store: &'a dyn RowStore,
     table: &'a Arc<SourceTable>,
     keys: Vec<&'a [u8]>,
-    chunks: LookupChunker,
+    chunks: KeyLookupChunker,
 }
 
 impl<'a> KeyLookup<'a> {
@@ -67,7 +67,7 @@ impl<'a> KeyLookup<'a> {
         table: &'a Arc<SourceTable>,
         keys: Vec<&'a [u8]>,
     ) -> Self {
-        let chunks = LookupChunker::new(keys.len());
+        let chunks = KeyLookupChunker::new(keys.len());
         Self {
             store,
             table,
@@ -99,7 +99,7 @@ mod tests {
 
     /// Requests all keys of a page. Returns the bytes of the heaviest answer, and the number of answers.
     fn ask(count: usize, weigh: impl Fn(usize) -> usize) -> (usize, usize) {
-        let mut chunks = LookupChunker::new(count);
+        let mut chunks = KeyLookupChunker::new(count);
         let mut seen = vec![false; count];
         let mut heaviest = 0;
         let mut answers = 0;

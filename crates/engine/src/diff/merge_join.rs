@@ -10,7 +10,7 @@ use driftless_core::model::{ChangeBatch, UnixMicros};
 use crate::diff::compare;
 
 /// A page of one scan.
-pub(super) struct ScanPage {
+pub(super) struct MergeJoinInputPage {
     pub(super) rows: ChangeBatch,
     /// For each row, whether the other scan has returned a row with the same key.
     paired: Vec<bool>,
@@ -18,7 +18,7 @@ pub(super) struct ScanPage {
     pub(super) differing: Vec<usize>,
 }
 
-impl ScanPage {
+impl MergeJoinInputPage {
     pub(super) fn new(rows: ChangeBatch) -> Self {
         Self {
             paired: vec![false; rows.len()],
@@ -47,19 +47,19 @@ impl ScanPage {
 }
 
 /// A page that the merge has finished with.
-pub(super) enum MergedPage {
-    Source(ScanPage),
-    Sink(ScanPage),
+pub(super) enum MergeJoinFinishedPage {
+    Source(MergeJoinInputPage),
+    Sink(MergeJoinInputPage),
 }
 
 /// Pairs and compares the rows of the two current pages, then removes and returns the page that ends first. `source` or
 /// `sink` is `None` once its scan has ended. Returns `None` when both scans have ended.
 pub(super) fn step(
-    source: &mut Option<ScanPage>,
-    sink: &mut Option<ScanPage>,
+    source: &mut Option<MergeJoinInputPage>,
+    sink: &mut Option<MergeJoinInputPage>,
     converter: &dyn RowConverter,
     now: UnixMicros,
-) -> Result<Option<MergedPage>> {
+) -> Result<Option<MergeJoinFinishedPage>> {
     let mut source_ends_first = source.is_some();
     if let (Some(source), Some(sink)) = (source.as_mut(), sink.as_mut()) {
         let by_key = compare::by_key(&sink.rows);
@@ -79,9 +79,9 @@ pub(super) fn step(
         source_ends_first = source.unpaired_end() <= sink.unpaired_end();
     }
     Ok(if source_ends_first {
-        source.take().map(MergedPage::Source)
+        source.take().map(MergeJoinFinishedPage::Source)
     } else {
-        sink.take().map(MergedPage::Sink)
+        sink.take().map(MergeJoinFinishedPage::Sink)
     })
 }
 
@@ -98,7 +98,11 @@ mod tests {
 
     type Rows = BTreeMap<u8, bool>;
 
-    fn pages(rows: &Rows, size: usize, is_reversed: bool) -> impl Iterator<Item = ScanPage> {
+    fn pages(
+        rows: &Rows,
+        size: usize,
+        is_reversed: bool,
+    ) -> impl Iterator<Item = MergeJoinInputPage> {
         let mut rows: Vec<_> = rows.iter().collect();
         if is_reversed {
             rows.reverse();
@@ -116,27 +120,27 @@ mod tests {
                     0,
                 )
             });
-            ScanPage::new(batch)
+            MergeJoinInputPage::new(batch)
         };
         rows.chunks(size).map(page).collect::<Vec<_>>().into_iter()
     }
 
     /// Returns the differing keys, the unpaired keys of the source, and those of the sink.
     fn merge(
-        mut sources: impl Iterator<Item = ScanPage>,
-        mut sinks: impl Iterator<Item = ScanPage>,
+        mut sources: impl Iterator<Item = MergeJoinInputPage>,
+        mut sinks: impl Iterator<Item = MergeJoinInputPage>,
     ) -> [Vec<u8>; 3] {
         let mut source = sources.next();
         let mut sink = sinks.next();
         let mut keys = [const { Vec::new() }; 3];
         while let Some(finished) = step(&mut source, &mut sink, &*memory::converter(), 0).unwrap() {
             match finished {
-                MergedPage::Source(page) => {
+                MergeJoinFinishedPage::Source(page) => {
                     keys[0].extend(page.differing.iter().map(|index| page.rows.key(*index)[0]));
                     keys[1].extend(page.unpaired().1.concat());
                     source = sources.next();
                 }
-                MergedPage::Sink(page) => {
+                MergeJoinFinishedPage::Sink(page) => {
                     keys[2].extend(page.unpaired().1.concat());
                     sink = sinks.next();
                 }

@@ -3,7 +3,7 @@
 //! A source of another type cannot be asked for the replica's keys. So this counts the replica's events, and then
 //! subtracts those that a row of the source leads to. In that order, an event that arrives meanwhile never counts.
 
-use driftless_core::append_only::AppendOnly;
+use driftless_core::append_only::AppendOnlyPolicy;
 use driftless_core::error::Result;
 use driftless_core::model::{RowChange, UnixMicros};
 use driftless_core::page_reader::{PageReader, each_row};
@@ -19,7 +19,7 @@ const PAGE_BYTES: usize = 1 << 20;
 /// # Errors
 /// When a side does not answer.
 pub async fn count(
-    log: &dyn AppendOnly,
+    log: &dyn AppendOnlyPolicy,
     source: &dyn RowStore,
     sink: &dyn RowStore,
     now: UnixMicros,

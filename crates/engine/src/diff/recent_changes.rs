@@ -8,7 +8,7 @@
 
 use std::collections::{HashMap, HashSet, VecDeque};
 
-use driftless_core::damage_policy::RollbackPolicy;
+use driftless_core::damage_policy::RollbackLossPolicy;
 use driftless_core::model::{
     ChangeBatch, ChangeOp, Checkpoint, PartitionId, RowChange, UnixMicros,
 };
@@ -21,7 +21,7 @@ use crate::session_plan;
 const CAPACITY: usize = 8192;
 
 #[derive(Clone, Debug)]
-struct ChangeDigest {
+struct RecentChangeDigest {
     partition: PartitionId,
     at: UnixMicros,
     key: u64,
@@ -31,16 +31,16 @@ struct ChangeDigest {
 }
 
 #[derive(Clone, Debug, Default)]
-pub(crate) struct RecentChanges {
+pub(crate) struct RecentChangeLog {
     generation: u64,
     reached: Checkpoint,
     /// Oldest first.
-    changes: VecDeque<ChangeDigest>,
+    changes: VecDeque<RecentChangeDigest>,
     /// The latest commit time of the changes that have made room.
     forgotten_until: UnixMicros,
 }
 
-impl RecentChanges {
+impl RecentChangeLog {
     /// Prepares for a stream that opens at the checkpoint `from`.
     pub(crate) fn resume(&mut self, from: &Checkpoint) {
         let lanes = std::slice::from_ref(from);
@@ -62,7 +62,7 @@ impl RecentChanges {
                 self.forgotten_until = self.forgotten_until.max(oldest.at);
             }
             let key = hash_key(row.key);
-            self.changes.push_back(ChangeDigest {
+            self.changes.push_back(RecentChangeDigest {
                 partition: batch.partition.clone(),
                 at: row.at,
                 key,
@@ -90,7 +90,7 @@ impl RecentChanges {
         self,
         lanes: &[Checkpoint],
         identity_key: &[u8],
-    ) -> Option<ForkSearch> {
+    ) -> Option<ForkPointSearch> {
         // A dump that is loaded under an open stream repeats old writes, revisions included.
         let identity = hash_key(identity_key);
         let is_reloaded = self
@@ -107,7 +107,7 @@ impl RecentChanges {
                 first_writes.entry(write).or_insert(index);
             }
         }
-        (!first_writes.is_empty()).then_some(ForkSearch {
+        (!first_writes.is_empty()).then_some(ForkPointSearch {
             changes: self.changes,
             first_writes,
             witness: None,
@@ -116,14 +116,14 @@ impl RecentChanges {
 }
 
 /// Looks for the latest witness among the rows of a copy.
-pub(crate) struct ForkSearch {
-    changes: VecDeque<ChangeDigest>,
+pub(crate) struct ForkPointSearch {
+    changes: VecDeque<RecentChangeDigest>,
     first_writes: HashMap<u64, usize>,
     witness: Option<usize>,
 }
 
-impl ForkSearch {
-    pub(crate) fn note(&mut self, row: RowChange<'_>, policy: &dyn RollbackPolicy) {
+impl ForkPointSearch {
+    pub(crate) fn note(&mut self, row: RowChange<'_>, policy: &dyn RollbackLossPolicy) {
         if let Some(&index) = self
             .first_writes
             .get(&hash_write(hash_key(row.key), row.body))
@@ -134,7 +134,7 @@ impl ForkSearch {
     }
 
     /// Returns `None` without a witness.
-    pub(crate) fn finish(self) -> Option<ChangedSinceFork> {
+    pub(crate) fn finish(self) -> Option<KeysChangedSinceFork> {
         let witness_index = self.witness?;
         let witness = &self.changes[witness_index];
 
@@ -149,14 +149,14 @@ impl ForkSearch {
                 keys.insert(change.key);
             }
         }
-        Some(ChangedSinceFork(keys))
+        Some(KeysChangedSinceFork(keys))
     }
 }
 
 /// The keys that the old source may have changed after the fork.
-pub(crate) struct ChangedSinceFork(HashSet<u64>);
+pub(crate) struct KeysChangedSinceFork(HashSet<u64>);
 
-impl ChangedSinceFork {
+impl KeysChangedSinceFork {
     pub(crate) fn contains(&self, key: &[u8]) -> bool {
         self.0.contains(&hash_key(key))
     }

@@ -7,12 +7,12 @@
 
 use std::collections::{BTreeSet, HashMap};
 
-use driftless_core::damage_policy::RollbackPolicy;
+use driftless_core::damage_policy::RollbackLossPolicy;
 use driftless_core::error::Result;
 use driftless_core::model::{ChangeBatch, Checkpoint};
 use driftless_core::page_reader::{PageReader, each_row_within};
 
-use super::recent_changes::ChangedSinceFork;
+use super::recent_changes::KeysChangedSinceFork;
 use crate::pipeline::EnginePipeline;
 
 /// LIMIT: bytes of one side that are compared at a time.
@@ -27,7 +27,7 @@ pub(crate) struct RollbackLoss {
     /// Those that the source lacks come first.
     names: BTreeSet<(bool, String)>,
     /// If known, only these keys count, and revocations.
-    at_risk: Option<ChangedSinceFork>,
+    at_risk: Option<KeysChangedSinceFork>,
 }
 
 /// A source that has another lineage than the one that its replica has followed.
@@ -76,7 +76,7 @@ impl RollbackLoss {
     /// Returns `None` if nothing is lost.
     pub(crate) async fn find(
         pipeline: &EnginePipeline,
-        policy: &dyn RollbackPolicy,
+        policy: &dyn RollbackLossPolicy,
         lanes: &[Checkpoint],
     ) -> Result<Option<Self>> {
         let fork = SourceFork::of(pipeline, lanes).await?;
@@ -95,7 +95,7 @@ impl RollbackLoss {
 
     async fn read_both_sides(
         pipeline: &EnginePipeline,
-        policy: &dyn RollbackPolicy,
+        policy: &dyn RollbackLossPolicy,
         lanes: &[Checkpoint],
     ) -> Result<Option<Self>> {
         let mut loss = Self {
@@ -119,7 +119,7 @@ impl RollbackLoss {
     async fn compare(
         &mut self,
         pipeline: &EnginePipeline,
-        policy: &dyn RollbackPolicy,
+        policy: &dyn RollbackLossPolicy,
         page: &ChangeBatch,
         from_sink: bool,
     ) -> Result<()> {
@@ -175,9 +175,9 @@ impl RollbackLoss {
 
 async fn changed_since_fork(
     pipeline: &EnginePipeline,
-    policy: &dyn RollbackPolicy,
+    policy: &dyn RollbackLossPolicy,
     lanes: &[Checkpoint],
-) -> Result<Option<ChangedSinceFork>> {
+) -> Result<Option<KeysChangedSinceFork>> {
     let recent = pipeline.status.recent_changes().clone();
     let identity_key = pipeline.damage_policy.identity_key();
     let Some(mut search) = identity_key.and_then(|key| recent.into_search(lanes, key)) else {

@@ -14,11 +14,11 @@ use std::hash::BuildHasher;
 use std::sync::Arc;
 use std::time::Duration;
 
-use driftless_core::append_only::AppendOnly;
+use driftless_core::append_only::AppendOnlyPolicy;
 use driftless_core::convert::RowConverter;
 use driftless_core::error::{Error, ErrorKind, Result};
 use driftless_core::model::{
-    Checkpoint, PipelineId, RowChange, SourceTable, UncomparedData, UnixMicros,
+    Checkpoint, PipelineId, RowChange, SourceTable, UnixMicros, UnverifiedData,
 };
 use driftless_core::page_reader::PageReader;
 use driftless_core::sink::Sink;
@@ -32,7 +32,7 @@ use tokio::sync::mpsc;
 use crate::clock::Clock;
 use crate::diff::compare::{self, RowDifference};
 use crate::diff::key_lookup::KeyLookup;
-use crate::diff::merge_join::{self, MergedPage, ScanPage};
+use crate::diff::merge_join::{self, MergeJoinFinishedPage, MergeJoinInputPage};
 use crate::diff::missing_events;
 use crate::replication_mode::ReplicationMode;
 use crate::session_plan;
@@ -74,7 +74,7 @@ pub struct ComparedStores {
     /// The sink's current rows.
     pub sink_store: Arc<dyn RowStore>,
     /// Set if the source is a log whose events the sink must keep.
-    pub append_only: Option<Arc<dyn AppendOnly>>,
+    pub append_only: Option<Arc<dyn AppendOnlyPolicy>>,
     /// Converts between the two backends.
     pub converter: Arc<dyn RowConverter>,
     /// The clock.
@@ -109,7 +109,7 @@ pub struct ComparisonResult {
     /// The source's head when the comparison ended.
     pub head: Checkpoint,
     /// Tables that were not compared because the source refuses access to them.
-    pub refused: Vec<UncomparedData>,
+    pub refused: Vec<UnverifiedData>,
     /// Some of the differing keys, with their tables.
     pub samples: Vec<(String, Vec<u8>, RowDifference)>,
 }
@@ -227,9 +227,9 @@ pub async fn verify(sides: &ComparedStores, show: usize) -> Result<ComparisonRes
         );
         verdict.kept_removed += Box::pin(counting).await?;
     }
-    let unseen = |(name, error): (&String, Error)| UncomparedData {
+    let unseen = |(name, error): (&String, Error)| UnverifiedData {
         is_requested: true,
-        ..UncomparedData::new(format!("table {name} was not compared: {error}"), "")
+        ..UnverifiedData::new(format!("table {name} was not compared: {error}"), "")
     };
     verdict.refused = refused.into_iter().map(unseen).collect();
     verdict.head = (sides.head)().await?;
@@ -306,7 +306,7 @@ async fn compare_part(
             sides.clock.wall(),
         )? {
             match finished {
-                MergedPage::Source(page) => {
+                MergeJoinFinishedPage::Source(page) => {
                     if !table.is_pseudo() {
                         verdict.compared += page.rows.len() as u64;
                         for row in page.rows.rows() {
@@ -323,7 +323,7 @@ async fn compare_part(
                     .await?;
                     source = sources.recv().await;
                 }
-                MergedPage::Sink(page) => {
+                MergeJoinFinishedPage::Sink(page) => {
                     recheck(
                         sides,
                         table,
@@ -348,7 +348,7 @@ fn scan<'a>(
     store: &'a dyn RowStore,
     range: Option<&'a ScanRange>,
     fill: usize,
-) -> (BoxedFuture<'a, ()>, mpsc::Receiver<ScanPage>) {
+) -> (BoxedFuture<'a, ()>, mpsc::Receiver<MergeJoinInputPage>) {
     let (sender, receiver) = mpsc::channel(1);
     let scanned = async move {
         let Some(range) = range else { return Ok(()) };
@@ -356,7 +356,7 @@ fn scan<'a>(
         while let Ok(room) = sender.reserve().await
             && let Some(rows) = pages.next().await?
         {
-            room.send(ScanPage::new(rows));
+            room.send(MergeJoinInputPage::new(rows));
         }
         Ok(())
     };
@@ -367,8 +367,8 @@ fn scan<'a>(
 async fn suspects_of_source(
     sides: &ComparedStores,
     table: &Arc<SourceTable>,
-    page: ScanPage,
-) -> Result<Vec<SuspectKey>> {
+    page: MergeJoinInputPage,
+) -> Result<Vec<PossiblyDifferentKey>> {
     let (unpaired, keys) = page.unpaired();
     let mut suspects = page.differing.clone();
     let mut others = KeyLookup::new(sides.sink_store.as_ref(), table, keys);
@@ -391,7 +391,7 @@ async fn suspects_of_source(
     }
     Ok(suspects
         .into_iter()
-        .map(|index| SuspectKey::new(page.rows.key(index)))
+        .map(|index| PossiblyDifferentKey::new(page.rows.key(index)))
         .collect())
 }
 
@@ -400,8 +400,8 @@ async fn suspects_of_source(
 async fn suspects_of_sink(
     sides: &ComparedStores,
     table: &Arc<SourceTable>,
-    page: ScanPage,
-) -> Result<Vec<SuspectKey>> {
+    page: MergeJoinInputPage,
+) -> Result<Vec<PossiblyDifferentKey>> {
     let (unpaired, keys) = page.unpaired();
     let mut suspects = Vec::new();
     let mut others = KeyLookup::new(sides.source_store.as_ref(), table, keys);
@@ -416,13 +416,13 @@ async fn suspects_of_sink(
         )?;
         // An expired row counts as absent on both sides.
         let extras = found.into_iter().filter(|(_, expired)| !expired);
-        suspects.extend(extras.map(|(index, _)| SuspectKey::new(page.rows.key(index))));
+        suspects.extend(extras.map(|(index, _)| PossiblyDifferentKey::new(page.rows.key(index))));
     }
     Ok(suspects)
 }
 
 /// A key whose rows may differ between the two sides.
-struct SuspectKey {
+struct PossiblyDifferentKey {
     key: Vec<u8>,
     /// Hash of the source's body, read before the check waits for the copy to catch up.
     before: Option<BodyHash>,
@@ -439,7 +439,7 @@ fn body(row: Option<RowChange<'_>>) -> Option<BodyHash> {
     row.map(|row| HASHER.hash_one(row.body))
 }
 
-impl SuspectKey {
+impl PossiblyDifferentKey {
     fn new(key: &[u8]) -> Self {
         Self {
             key: key.to_vec(),
@@ -449,7 +449,7 @@ impl SuspectKey {
     }
 }
 
-fn keys(suspects: &[SuspectKey]) -> Vec<&[u8]> {
+fn keys(suspects: &[PossiblyDifferentKey]) -> Vec<&[u8]> {
     suspects
         .iter()
         .map(|suspect| suspect.key.as_slice())
@@ -460,7 +460,7 @@ fn keys(suspects: &[SuspectKey]) -> Vec<&[u8]> {
 async fn recheck(
     sides: &ComparedStores,
     table: &Arc<SourceTable>,
-    mut suspects: Vec<SuspectKey>,
+    mut suspects: Vec<PossiblyDifferentKey>,
     show: usize,
     verdict: &mut ComparisonResult,
 ) -> Result<()> {
@@ -485,11 +485,11 @@ async fn recheck(
     Ok(())
 }
 
-/// Reads each suspect's row from the source, and stores the hash of the row's body in [`SuspectKey::before`].
+/// Reads each suspect's row from the source, and stores the hash of the row's body in [`PossiblyDifferentKey::before`].
 async fn hash_source_rows(
     sides: &ComparedStores,
     table: &Arc<SourceTable>,
-    suspects: &mut [SuspectKey],
+    suspects: &mut [PossiblyDifferentKey],
 ) -> Result<()> {
     let mut found = vec![None; suspects.len()];
     let mut source = KeyLookup::new(sides.source_store.as_ref(), table, keys(suspects));
@@ -516,10 +516,10 @@ async fn hash_source_rows(
 async fn check_once(
     sides: &ComparedStores,
     table: &Arc<SourceTable>,
-    suspects: Vec<SuspectKey>,
+    suspects: Vec<PossiblyDifferentKey>,
     show: Option<usize>,
     verdict: &mut ComparisonResult,
-) -> Result<Vec<SuspectKey>> {
+) -> Result<Vec<PossiblyDifferentKey>> {
     let mut again = Vec::new();
     let mut sink = KeyLookup::new(sides.sink_store.as_ref(), table, keys(&suspects));
     while let Some((asked, held)) = sink.next().await? {
@@ -549,22 +549,22 @@ async fn check_once(
                     both,
                     verdict.live,
                 )? {
-                    KeyCheckOutcome::Equal => {}
-                    KeyCheckOutcome::Unclear(differed) => again.push(SuspectKey {
+                    KeyComparisonOutcome::Equal => {}
+                    KeyComparisonOutcome::Unclear(differed) => again.push(PossiblyDifferentKey {
                         differed,
-                        ..SuspectKey::new(key)
+                        ..PossiblyDifferentKey::new(key)
                     }),
-                    KeyCheckOutcome::Differs(RowDifference::Extra) if log.is_some() => {
+                    KeyComparisonOutcome::Differs(RowDifference::Extra) if log.is_some() => {
                         verdict.kept_removed += 1
                     }
-                    KeyCheckOutcome::Differs(RowDifference::Different) if is_protected() => {
+                    KeyComparisonOutcome::Differs(RowDifference::Different) if is_protected() => {
                         verdict.kept_changed += 1
                     }
-                    KeyCheckOutcome::Differs(difference) => match show {
+                    KeyComparisonOutcome::Differs(difference) => match show {
                         Some(show) => verdict.count_difference(&table.name, key, difference, show),
-                        None => again.push(SuspectKey {
+                        None => again.push(PossiblyDifferentKey {
                             differed: suspect.differed,
-                            ..SuspectKey::new(key)
+                            ..PossiblyDifferentKey::new(key)
                         }),
                     },
                 }
@@ -575,7 +575,7 @@ async fn check_once(
 }
 
 /// The result of one check of a key.
-enum KeyCheckOutcome {
+enum KeyComparisonOutcome {
     Equal,
     Differs(RowDifference),
     /// The key needs another check: its source row has changed, or the previous check did not find the same difference.
@@ -587,12 +587,12 @@ enum KeyCheckOutcome {
 fn judge_key(
     converter: &dyn RowConverter,
     now: UnixMicros,
-    suspect: &SuspectKey,
+    suspect: &PossiblyDifferentKey,
     [new, held]: [Option<RowChange<'_>>; 2],
     live: bool,
-) -> Result<KeyCheckOutcome> {
+) -> Result<KeyComparisonOutcome> {
     if live && suspect.before != body(new) {
-        return Ok(KeyCheckOutcome::Unclear(None));
+        return Ok(KeyComparisonOutcome::Unclear(None));
     }
     let bodies = [body(new), body(held)];
     let new = match new {
@@ -604,17 +604,19 @@ fn judge_key(
         _ => None,
     };
     let difference = match (new, held) {
-        (None, None) => return Ok(KeyCheckOutcome::Equal),
+        (None, None) => return Ok(KeyComparisonOutcome::Equal),
         (Some(_), None) => RowDifference::Missing,
         (None, Some(_)) => RowDifference::Extra,
-        (Some(row), Some(held)) if converter.same(row, held)? => return Ok(KeyCheckOutcome::Equal),
+        (Some(row), Some(held)) if converter.same(row, held)? => {
+            return Ok(KeyComparisonOutcome::Equal);
+        }
         (Some(_), Some(_)) => RowDifference::Different,
     };
     let again = Some(bodies);
     Ok(if live && suspect.differed != again {
-        KeyCheckOutcome::Unclear(again)
+        KeyComparisonOutcome::Unclear(again)
     } else {
-        KeyCheckOutcome::Differs(difference)
+        KeyComparisonOutcome::Differs(difference)
     })
 }
 
@@ -668,40 +670,41 @@ mod tests {
         let two = Some(rows.row(1));
         let converter = memory::converter();
         let check_once = |before, differed, both, live| {
-            let suspect = SuspectKey {
+            let suspect = PossiblyDifferentKey {
                 before: body(before),
                 differed,
-                ..SuspectKey::new(b"k")
+                ..PossiblyDifferentKey::new(b"k")
             };
             judge_key(&*converter, 0, &suspect, both, live).unwrap()
         };
         // The source had `two` in between, and the sink has received it.
-        let KeyCheckOutcome::Unclear(Some(seen)) = check_once(one, None, [one, two], true) else {
+        let KeyComparisonOutcome::Unclear(Some(seen)) = check_once(one, None, [one, two], true)
+        else {
             panic!("a single comparison decides nothing")
         };
         assert!(matches!(
             check_once(two, Some(seen), [two, two], true),
-            KeyCheckOutcome::Equal
+            KeyComparisonOutcome::Equal
         ));
         assert!(matches!(
             check_once(two, Some(seen), [one, two], true),
-            KeyCheckOutcome::Unclear(None)
+            KeyComparisonOutcome::Unclear(None)
         ));
         assert!(
             matches!(
                 check_once(two, Some(seen), [two, one], true),
-                KeyCheckOutcome::Unclear(Some(_))
+                KeyComparisonOutcome::Unclear(Some(_))
             ),
             "the row differs in another way than before"
         );
         assert!(matches!(
             check_once(one, Some(seen), [one, two], true),
-            KeyCheckOutcome::Differs(RowDifference::Different)
+            KeyComparisonOutcome::Differs(RowDifference::Different)
         ));
         assert!(
             matches!(
                 check_once(one, None, [one, None], false),
-                KeyCheckOutcome::Differs(RowDifference::Missing)
+                KeyComparisonOutcome::Differs(RowDifference::Missing)
             ),
             "no process runs, so one comparison is enough"
         );

@@ -30,7 +30,7 @@ const PATCHES_MAX: usize = 4 << 20;
 
 /// What the tail did to a key while the key's row was read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum RowState {
+pub(crate) enum ConcurrentRowChange {
     /// Nothing. The row is still the key's value when the window closes.
     Clean,
     /// The tail has set or removed the key, so the row is out of date.
@@ -42,7 +42,7 @@ pub(crate) enum RowState {
 }
 
 /// Records which keys the tail changes while a page is read. Keys are recorded by a 64-bit hash. If two hashes
-/// collide, an unchanged row is read again, or is skipped as [`RowState::Superseded`].
+/// collide, an unchanged row is read again, or is skipped as [`ConcurrentRowChange::Superseded`].
 #[derive(Default)]
 pub(crate) struct ChangedKeyWindow {
     replaced: HashSet<u64, FixedState>,
@@ -98,23 +98,23 @@ impl ChangedKeyWindow {
     }
 
     /// Returns what the tail did to a key since the window opened.
-    pub(crate) fn row_state(&self, table: &str, key: &[u8]) -> RowState {
+    pub(crate) fn row_state(&self, table: &str, key: &[u8]) -> ConcurrentRowChange {
         let hash = HASHER.hash_one((table, key));
         if self.overflowed || self.moved.contains(&hash) {
-            RowState::Again
+            ConcurrentRowChange::Again
         } else if self.replaced.contains(&hash)
             || self.cleared.iter().any(|cleared| cleared == table)
         {
             // The tail has brought the whole row, so earlier and later patches do not matter.
-            RowState::Superseded
+            ConcurrentRowChange::Superseded
         } else if self.patched.contains(&hash) {
             if self.watched.contains(&hash) {
-                RowState::Patched
+                ConcurrentRowChange::Patched
             } else {
-                RowState::Again
+                ConcurrentRowChange::Again
             }
         } else {
-            RowState::Clean
+            ConcurrentRowChange::Clean
         }
     }
 }
@@ -123,7 +123,7 @@ impl ChangedKeyWindow {
 mod tests {
     use std::sync::Arc;
 
-    use driftless_core::model::{PartitionId, Position, PositionStepping};
+    use driftless_core::model::{PartitionId, Position, PositionDerivation};
 
     use super::*;
 
@@ -133,7 +133,7 @@ mod tests {
         batch.begin(
             &PartitionId::new("p"),
             Position::Start,
-            PositionStepping::Ordinal,
+            PositionDerivation::Ordinal,
         );
         let table = batch.table(&Arc::default());
         batch.push(ChangeOp::Put, false, table, b"put", b"", 0);
@@ -141,11 +141,17 @@ mod tests {
         batch.push(ChangeOp::Patch, false, table, b"patched", b"", 0);
         let mut window = ChangedKeyWindow::default();
         window.note(&batch);
-        assert_eq!(window.row_state("", b"put"), RowState::Superseded);
-        assert_eq!(window.row_state("", b"deleted"), RowState::Superseded);
-        assert_eq!(window.row_state("", b"patched"), RowState::Again);
-        assert_eq!(window.row_state("", b"other"), RowState::Clean);
-        assert_eq!(window.row_state("t", b"put"), RowState::Clean);
+        assert_eq!(
+            window.row_state("", b"put"),
+            ConcurrentRowChange::Superseded
+        );
+        assert_eq!(
+            window.row_state("", b"deleted"),
+            ConcurrentRowChange::Superseded
+        );
+        assert_eq!(window.row_state("", b"patched"), ConcurrentRowChange::Again);
+        assert_eq!(window.row_state("", b"other"), ConcurrentRowChange::Clean);
+        assert_eq!(window.row_state("t", b"put"), ConcurrentRowChange::Clean);
     }
 
     #[test]
@@ -154,7 +160,7 @@ mod tests {
         batch.begin(
             &PartitionId::new("p"),
             Position::Start,
-            PositionStepping::Ordinal,
+            PositionDerivation::Ordinal,
         );
         let table = batch.table(&Arc::default());
         for (key, body) in [
@@ -180,10 +186,13 @@ mod tests {
         window.note(&batch);
         assert_eq!(
             (window.row_state("", b"hot"), window.row_state("", b"any")),
-            (RowState::Patched, RowState::Again)
+            (ConcurrentRowChange::Patched, ConcurrentRowChange::Again)
         );
-        assert_eq!(window.row_state("", b"new"), RowState::Superseded);
-        assert_eq!(window.row_state("", b"moved"), RowState::Again);
+        assert_eq!(
+            window.row_state("", b"new"),
+            ConcurrentRowChange::Superseded
+        );
+        assert_eq!(window.row_state("", b"moved"), ConcurrentRowChange::Again);
         let kept: Vec<_> = window
             .patches
             .rows()

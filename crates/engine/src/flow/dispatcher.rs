@@ -12,7 +12,7 @@ use driftless_core::model::{
 use crate::brake::DamageBrake;
 use crate::flow::changed_key_window::ChangedKeyWindow;
 use crate::flow::frontier::CommitFrontier;
-use crate::flow::needless_deletes::NeedlessDeletes;
+use crate::flow::needless_deletes::RedundantDeleteFilter;
 use crate::lane::queue::LaneQueueSender;
 use crate::lane::router::{LaneRouter, LaneWork};
 
@@ -30,7 +30,7 @@ pub(crate) struct LaneDispatcher {
     guard: Option<Arc<dyn LiveClusterGuard>>,
     /// Sees every change, and judges those of the tail.
     pub(crate) brake: Option<DamageBrake>,
-    pub(crate) needless_deletes: Option<NeedlessDeletes>,
+    pub(crate) needless_deletes: Option<RedundantDeleteFilter>,
 }
 
 impl LaneDispatcher {

@@ -14,7 +14,7 @@
 
 use std::collections::BTreeSet;
 
-use driftless_core::model::{Checkpoint, CheckpointEntry, PartitionId, Position};
+use driftless_core::model::{Checkpoint, CheckpointMarker, PartitionId, Position};
 
 /// LIMIT: partitions in one step. It keeps the commit small if many partitions have closed; later steps do the rest.
 const AT_ONCE: usize = 128;
@@ -32,7 +32,7 @@ impl CheckpointUpdate {
     fn first(partitions: Vec<PartitionId>) -> Option<Self> {
         let entries = partitions.iter().map(|partition| {
             (
-                CheckpointEntry::Ended(partition.as_str()).id(),
+                CheckpointMarker::Ended(partition.as_str()).id(),
                 Position::End,
             )
         });
@@ -45,7 +45,7 @@ impl CheckpointUpdate {
 }
 
 fn marked(name: &PartitionId) -> Option<PartitionId> {
-    if let Some(CheckpointEntry::Ended(partition)) = CheckpointEntry::of(name) {
+    if let Some(CheckpointMarker::Ended(partition)) = CheckpointMarker::of(name) {
         Some(PartitionId::new(partition))
     } else {
         None
@@ -202,7 +202,7 @@ mod tests {
             (first.forget.clone(), first.upto.clone()),
             (
                 names(&["a"]),
-                vec![(CheckpointEntry::Ended("a").id(), Position::End)]
+                vec![(CheckpointMarker::Ended("a").id(), Position::End)]
             )
         );
         let mut routed = frontier.clone();

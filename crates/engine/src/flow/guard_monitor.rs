@@ -10,7 +10,7 @@ use driftless_core::source::BoxedFuture;
 use crate::clock::Clock;
 
 /// Makes the guard check the destination every few seconds during a session.
-pub(crate) struct GuardMonitor {
+pub(crate) struct LiveClusterMonitor {
     guard: Option<Arc<dyn LiveClusterGuard>>,
     clock: Arc<dyn Clock>,
 
@@ -19,7 +19,7 @@ pub(crate) struct GuardMonitor {
     every: Duration,
 }
 
-impl GuardMonitor {
+impl LiveClusterMonitor {
     /// Creates a watch. Its first check is due a few seconds later, because the caller has just checked the
     /// destination.
     pub(crate) fn new(

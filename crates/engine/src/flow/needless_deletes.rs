@@ -12,13 +12,13 @@ use driftless_core::model::{ChangeBatch, ChangeEdit, ChangeOp, RowChange};
 use crate::key_hash::key_hash;
 use crate::pipeline::KeyPredicate;
 
-pub(crate) struct NeedlessDeletes {
+pub(crate) struct RedundantDeleteFilter {
     picks: KeyPredicate,
     /// Hashes of keys. None is ever removed: a lane may skip a delete that it has seen before a restart.
     stored: BTreeSet<u64>,
 }
 
-impl NeedlessDeletes {
+impl RedundantDeleteFilter {
     pub(crate) fn new(picks: KeyPredicate) -> Self {
         Self {
             picks,

@@ -13,7 +13,7 @@ use driftless_core::telemetry::waits::waiting;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, oneshot};
 
-use crate::flow::changed_key_window::{ChangedKeyWindow, RowState};
+use crate::flow::changed_key_window::{ChangedKeyWindow, ConcurrentRowChange};
 use crate::flow::dispatcher::LaneDispatcher;
 
 /// A request of the comparer.
@@ -154,13 +154,13 @@ fn close_window(dispatcher: &mut LaneDispatcher, mut rows: ChangeBatch) -> Resul
     let mut patched = HashSet::new();
     for (index, row) in rows.rows().enumerate() {
         match window.row_state(&row.table.name, row.key) {
-            RowState::Clean => keep.push(index as u32),
-            RowState::Patched if row.op == ChangeOp::Put => {
+            ConcurrentRowChange::Clean => keep.push(index as u32),
+            ConcurrentRowChange::Patched if row.op == ChangeOp::Put => {
                 keep.push(index as u32);
                 patched.insert(row.key.to_vec());
             }
-            RowState::Superseded => {}
-            RowState::Patched | RowState::Again => again.push(index as u32),
+            ConcurrentRowChange::Superseded => {}
+            ConcurrentRowChange::Patched | ConcurrentRowChange::Again => again.push(index as u32),
         }
     }
     for patch in window
@@ -184,7 +184,7 @@ fn close_window(dispatcher: &mut LaneDispatcher, mut rows: ChangeBatch) -> Resul
 mod tests {
     use std::sync::Arc;
 
-    use driftless_core::model::PositionStepping;
+    use driftless_core::model::PositionDerivation;
 
     use super::*;
     use crate::flow::frontier::CommitFrontier;
@@ -197,7 +197,7 @@ mod tests {
         batch.begin(
             &PartitionId::new("p"),
             Position::at([to - 1]),
-            PositionStepping::Ordinal,
+            PositionDerivation::Ordinal,
         );
         let table = batch.table(&Arc::default());
         batch.push(ChangeOp::Delete, false, table, key.as_bytes(), b"", 0);
@@ -217,7 +217,7 @@ mod tests {
             rows.begin(
                 &PartitionId::new("!repair"),
                 Position::Start,
-                PositionStepping::Key,
+                PositionDerivation::Key,
             );
             let table = rows.table(&Arc::default());
             rows.push(ChangeOp::Put, false, table, b"a", b"old", 0);

@@ -8,8 +8,8 @@
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
-use driftless_core::append_only::{AppendOnly, EventAge, TamperAlarm};
-use driftless_core::control_record::{ControlRecord, ControlStore};
+use driftless_core::append_only::{AppendOnlyPolicy, EventRetentionStage, TamperAlarm};
+use driftless_core::control_record::{ControlRecord, ControlRecordStore};
 use driftless_core::convert::RowConverter;
 use driftless_core::error::Result;
 use driftless_core::model::{
@@ -21,16 +21,16 @@ use crate::diff::key_lookup::KeyLookup;
 use crate::diff::missing_events;
 use crate::gauges;
 use crate::pipeline::EnginePipeline;
-use crate::status::StatusHandle;
+use crate::status::EngineStatusHandle;
 
 /// Removes the changes that would harm an event.
 pub(crate) struct AppendOnlyFilter {
-    log: Arc<dyn AppendOnly>,
+    log: Arc<dyn AppendOnlyPolicy>,
     pipeline: PipelineId,
     converter: Arc<dyn RowConverter>,
     sink_store: Arc<dyn RowStore>,
-    control: Option<Arc<dyn ControlStore>>,
-    status: StatusHandle,
+    control: Option<Arc<dyn ControlRecordStore>>,
+    status: EngineStatusHandle,
 }
 
 impl AppendOnlyFilter {
@@ -131,19 +131,19 @@ impl AppendOnlyFilter {
 
             match (change.op, event.map(|event| self.log.age(event, now))) {
                 (ChangeOp::Clear, _) => attempts.truncates += 1,
-                (ChangeOp::Put, None | Some(EventAge::Expired)) => {
+                (ChangeOp::Put, None | Some(EventRetentionStage::Expired)) => {
                     events.insert(change.key, change);
                     last_allowed.insert(change.key, index);
                 }
-                (ChangeOp::Delete, Some(EventAge::Expired)) => {
+                (ChangeOp::Delete, Some(EventRetentionStage::Expired)) => {
                     events.remove(change.key);
                     last_allowed.insert(change.key, index);
                 }
                 (ChangeOp::Delete, None) if self.log.is_early_delete(change) => {
                     attempts.deletes += 1
                 }
-                (ChangeOp::Delete, None | Some(EventAge::ExpiredAtSource)) => {}
-                (ChangeOp::Delete, Some(EventAge::Current)) => attempts.deletes += 1,
+                (ChangeOp::Delete, None | Some(EventRetentionStage::ExpiredAtSource)) => {}
+                (ChangeOp::Delete, Some(EventRetentionStage::Current)) => attempts.deletes += 1,
                 (ChangeOp::Put | ChangeOp::Patch, _) => attempts.updates += 1,
             }
         }

@@ -8,7 +8,7 @@
 use std::hash::BuildHasher;
 use std::sync::Arc;
 
-use driftless_core::append_only::AppendOnly;
+use driftless_core::append_only::AppendOnlyPolicy;
 use driftless_core::convert::RowConverter;
 use driftless_core::error::Result;
 use driftless_core::model::{ChangeBatch, ChangeOp, ChangeSelection, RowChange, SourceTable};
@@ -30,7 +30,7 @@ pub(crate) struct ChangeCoalescer {
     /// Extra bytes to count for a patch, because the lane may have to replace it by the whole row.
     pub(crate) patch_bytes: usize,
     /// The changes of this log are all kept, in order, for [`super::append_only`] to reduce.
-    pub(crate) append_only: Option<Arc<dyn AppendOnly>>,
+    pub(crate) append_only: Option<Arc<dyn AppendOnlyPolicy>>,
     scratch: Vec<u8>,
 }
 

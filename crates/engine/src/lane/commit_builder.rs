@@ -10,14 +10,14 @@
 //! larger group in pieces. The position after a piece has an ordinal: the number of changes since the last mark.
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{ChangeBatch, PartitionId, Position, PositionStepping, RowChange};
+use driftless_core::model::{ChangeBatch, PartitionId, Position, PositionDerivation, RowChange};
 
 use crate::lane::LaneStateMachine;
 use crate::lane::router::{LaneBatchShare, LaneWork};
 
 /// Why the lane stopped taking changes before its queue was empty.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum CommitCutReason {
+pub(super) enum CommitBoundaryReason {
     /// The commit must end here.
     Commit,
     /// The sink must stage this piece of an open source transaction.
@@ -28,7 +28,7 @@ pub(super) enum CommitCutReason {
 
 impl LaneStateMachine {
     /// Takes the longest prefix of the queue that fits into one commit. Returns `None` if the commit may still grow.
-    pub(super) fn take(&mut self) -> Result<Option<CommitCutReason>> {
+    pub(super) fn take(&mut self) -> Result<Option<CommitBoundaryReason>> {
         loop {
             match self.queue.front() {
                 None => return Ok(None),
@@ -38,7 +38,7 @@ impl LaneStateMachine {
                 }
                 Some(LaneWork::Entries { .. }) => {
                     self.flush = true;
-                    return Ok(self.is_collecting().then_some(CommitCutReason::Commit));
+                    return Ok(self.is_collecting().then_some(CommitBoundaryReason::Commit));
                 }
                 Some(LaneWork::Share(share)) => {
                     let share = share.clone();
@@ -50,15 +50,15 @@ impl LaneStateMachine {
                     if self.mid_transaction {
                         if full {
                             return Ok(Some(if self.limits.stage {
-                                CommitCutReason::Stage
+                                CommitBoundaryReason::Stage
                             } else {
-                                CommitCutReason::Commit
+                                CommitBoundaryReason::Commit
                             }));
                         }
                     } else if full
                         || (self.staged && !self.open.contains_key(&share.batch.partition))
                     {
-                        return Ok(Some(CommitCutReason::Commit));
+                        return Ok(Some(CommitBoundaryReason::Commit));
                     }
                 }
             }
@@ -66,7 +66,7 @@ impl LaneStateMachine {
     }
 
     /// Takes a share, one source transaction at a time. Returns `None` if all of it is taken and the commit may grow.
-    fn take_share(&mut self, share: &LaneBatchShare) -> Result<Option<CommitCutReason>> {
+    fn take_share(&mut self, share: &LaneBatchShare) -> Result<Option<CommitBoundaryReason>> {
         let batch = &share.batch;
         if self.cursor == 0 {
             self.check_contiguous(share)?;
@@ -88,7 +88,7 @@ impl LaneStateMachine {
             self.note(&batch.partition, &point.upto);
             // A large transaction that was staged is a commit of its own.
             if (self.staged || self.is_full()) && self.cursor < share.len() {
-                return Ok(Some(CommitCutReason::Commit));
+                return Ok(Some(CommitBoundaryReason::Commit));
             }
         }
         if self.cursor < share.len() {
@@ -105,14 +105,14 @@ impl LaneStateMachine {
         share: &LaneBatchShare,
         end: usize,
         upto: &Position,
-    ) -> Result<Option<CommitCutReason>> {
+    ) -> Result<Option<CommitBoundaryReason>> {
         if !self.limits.stage && self.coalescer.len() > 0 {
             let changes = end - self.cursor;
             let bytes: usize = (self.cursor..end).map(|pick| share.bytes(pick)).sum();
             let fits = self.coalescer.len() + changes <= self.limits.changes
                 && self.coalescer.bytes() + bytes <= self.limits.bytes;
             if !fits && self.cursor == share.group_start(end) {
-                return Ok(Some(CommitCutReason::Commit));
+                return Ok(Some(CommitBoundaryReason::Commit));
             }
         }
         self.take_changes(share, end, Some(upto))
@@ -121,7 +121,7 @@ impl LaneStateMachine {
     /// Takes the changes of `share` after the batch's last mark. They belong to a source transaction that is still
     /// open. Unless its end has arrived and fits, the lane starts a new commit for it, to leave it as much room as
     /// possible.
-    fn take_open(&mut self, share: &LaneBatchShare) -> Result<Option<CommitCutReason>> {
+    fn take_open(&mut self, share: &LaneBatchShare) -> Result<Option<CommitBoundaryReason>> {
         // A sink that can stage changes commits the transaction as a whole. So commit everything before it first, even
         // positions without changes.
         let mixes = self.coalescer.len() > 0 || (self.limits.stage && !self.upto.is_empty());
@@ -146,7 +146,7 @@ impl LaneStateMachine {
 
     /// Returns `None` if the open transaction of `share` ends in the queue, and the commit has room for all of it. In a
     /// backlog nearly every batch ends within a transaction, and a commit for each would cost a round trip for each.
-    fn cut_before_open(&self, share: &LaneBatchShare) -> Option<CommitCutReason> {
+    fn cut_before_open(&self, share: &LaneBatchShare) -> Option<CommitBoundaryReason> {
         let begun = self.cursor..share.len();
         let mut changes = self.coalescer.len() + begun.len();
         let mut bytes = self.coalescer.bytes() + begun.map(|pick| share.bytes(pick)).sum::<usize>();
@@ -154,7 +154,7 @@ impl LaneStateMachine {
 
         for work in self.queue.iter().skip(1) {
             let LaneWork::Share(next) = work else {
-                return Some(CommitCutReason::Commit);
+                return Some(CommitBoundaryReason::Commit);
             };
             let batch = &next.batch;
             let end = batch.resume_points().first();
@@ -166,7 +166,7 @@ impl LaneStateMachine {
                 || changes >= self.limits.changes
                 || bytes >= self.limits.bytes
             {
-                return Some(CommitCutReason::Commit);
+                return Some(CommitBoundaryReason::Commit);
             }
 
             match end {
@@ -174,10 +174,10 @@ impl LaneStateMachine {
                 None if batch.is_open() && *batch.base() == reached => {
                     reached = batch.position(batch.len() - 1)
                 }
-                _ => return Some(CommitCutReason::Commit),
+                _ => return Some(CommitBoundaryReason::Commit),
             }
         }
-        Some(CommitCutReason::BeforeOpen)
+        Some(CommitBoundaryReason::BeforeOpen)
     }
 
     /// Removes the first share from the queue, after all its changes were taken.
@@ -209,7 +209,7 @@ impl LaneStateMachine {
         share: &LaneBatchShare,
         end: usize,
         upto: Option<&Position>,
-    ) -> Result<Option<CommitCutReason>> {
+    ) -> Result<Option<CommitBoundaryReason>> {
         let batch = &share.batch;
         let reached = self.reached.get(&batch.partition);
         let again =
@@ -224,7 +224,7 @@ impl LaneStateMachine {
             if !passed && !row.is_left_out() {
                 if !self.limits.stage && !self.fits(row.key.len() + row.body.len()) {
                     self.note_piece(share);
-                    return Ok(Some(CommitCutReason::Commit));
+                    return Ok(Some(CommitBoundaryReason::Commit));
                 }
                 let held = *held.get_or_insert_with(|| self.coalescer.hold(batch));
                 if !self
@@ -243,7 +243,7 @@ impl LaneStateMachine {
 
     /// Ends the commit or the staged piece before the current change. Call it if the sink must apply the collected
     /// changes before it can apply the current change.
-    fn split_before(&mut self, share: &LaneBatchShare) -> Result<Option<CommitCutReason>> {
+    fn split_before(&mut self, share: &LaneBatchShare) -> Result<Option<CommitBoundaryReason>> {
         if self.coalescer.len() == 0 {
             return Err(Error::corrupt(format!(
                 "cannot collect changes of {}: a partial update follows the removal of its own row",
@@ -252,10 +252,10 @@ impl LaneStateMachine {
         }
         if self.limits.stage {
             self.mid_transaction = true;
-            return Ok(Some(CommitCutReason::Stage));
+            return Ok(Some(CommitBoundaryReason::Stage));
         }
         self.note_piece(share);
-        Ok(Some(CommitCutReason::Commit))
+        Ok(Some(CommitBoundaryReason::Commit))
     }
 
     /// Records the position of the last taken change, for a commit that ends within a source transaction.
@@ -342,7 +342,7 @@ pub(crate) fn new_rows<'b>(
 fn has_passed(reached: &Position, batch: &ChangeBatch, at: usize, upto: Option<&Position>) -> bool {
     let position = batch.position(at);
     let between =
-        || batch.steps == PositionStepping::Ordinal && position.boundary() != reached.boundary();
+        || batch.steps == PositionDerivation::Ordinal && position.boundary() != reached.boundary();
     position <= *reached && !upto.is_some_and(|upto| upto > reached && between())
 }
 

@@ -14,16 +14,16 @@ pub trait LaneExecutor: Send + Sync {
 
 /// Starts each lane on an operating-system thread. The given runtime drives the lane's I/O.
 #[derive(Debug)]
-pub struct ThreadHost(tokio::runtime::Handle);
+pub struct ThreadLaneExecutor(tokio::runtime::Handle);
 
-impl ThreadHost {
+impl ThreadLaneExecutor {
     /// Creates a host whose lanes use this runtime for their I/O.
     pub fn new(runtime: tokio::runtime::Handle) -> Self {
         Self(runtime)
     }
 }
 
-impl LaneExecutor for ThreadHost {
+impl LaneExecutor for ThreadLaneExecutor {
     fn start(&self, name: String, runner: LaneRunner) -> BoxedFuture<'static, ()> {
         let runtime = self.0.clone();
         let (sender, ended) = tokio::sync::oneshot::channel();

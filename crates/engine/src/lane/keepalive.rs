@@ -124,7 +124,9 @@ impl LaneKeepalive {
 
 #[cfg(test)]
 mod tests {
-    use driftless_core::model::{ChangeBatch, LaneRecord, PartitionId, Position, PositionStepping};
+    use driftless_core::model::{
+        ChangeBatch, LaneRecord, PartitionId, Position, PositionDerivation,
+    };
     use driftless_core::sink::CommitLimits;
     use driftless_testkit::memory;
 
@@ -161,7 +163,7 @@ mod tests {
                 } else {
                     Position::at([seq])
                 };
-                batch.begin(&PartitionId::new("p"), base, PositionStepping::Ordinal);
+                batch.begin(&PartitionId::new("p"), base, PositionDerivation::Ordinal);
                 seq += 1;
                 batch.resume_at(Position::at([seq]));
                 lane.push(LaneWork::Share(LaneBatchShare {

@@ -26,7 +26,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use driftless_core::convert::{ConversionResult, RowConverter, UnstorableReason};
+use driftless_core::convert::{RowConversionResult, RowConverter, UnstorableReason};
 use driftless_core::error::Result;
 use driftless_core::model::{
     ChangeOp, ChangeSelection, Checkpoint, LaneCommit, LaneRecord, PartitionId, Position,
@@ -36,7 +36,7 @@ use driftless_core::sink::CommitLimits;
 use driftless_core::timing::TaskPeriods;
 
 use crate::lane::coalesce::ChangeCoalescer;
-use crate::lane::commit_builder::CommitCutReason;
+use crate::lane::commit_builder::CommitBoundaryReason;
 use crate::lane::router::LaneWork;
 
 /// LIMIT: the longest time that a lane delays a commit to coalesce changes to *hot rows*, which change very often. The
@@ -88,7 +88,7 @@ pub struct LaneStateMachine {
     /// Whether the collected changes end within a source transaction.
     pub(crate) mid_transaction: bool,
     /// Why the next commit can take no more changes. `None` while it may still grow.
-    cut: Option<CommitCutReason>,
+    cut: Option<CommitBoundaryReason>,
     /// When the lane took the first share of the next commit.
     first_share_at: Option<Duration>,
     last_share_at: Duration,
@@ -100,7 +100,7 @@ pub struct LaneStateMachine {
     /// continues from there.
     pub(crate) open: BTreeMap<PartitionId, Position>,
     pub(crate) taken_seq: u64,
-    in_flight: VecDeque<InFlight>,
+    in_flight: VecDeque<InFlightLaneCommit>,
     last_commit: Duration,
     scratch: Vec<u8>,
     /// For each item that the sink cannot hold: the reason, and a name that is safe to show. The runner reports these
@@ -111,7 +111,7 @@ pub struct LaneStateMachine {
     pub(crate) shows_life: bool,
 }
 
-struct InFlight {
+struct InFlightLaneCommit {
     commit: Arc<LaneCommit>,
     seq: u64,
 }
@@ -185,7 +185,7 @@ impl LaneStateMachine {
     pub fn is_ready(&self) -> bool {
         matches!(
             self.cut,
-            Some(CommitCutReason::Commit | CommitCutReason::Stage)
+            Some(CommitBoundaryReason::Commit | CommitBoundaryReason::Stage)
         )
     }
 
@@ -207,8 +207,10 @@ impl LaneStateMachine {
         }
         self.collect(now)?;
         match self.cut {
-            Some(CommitCutReason::Stage) => self.stage(wall),
-            Some(CommitCutReason::Commit | CommitCutReason::BeforeOpen) => self.commit(now, wall),
+            Some(CommitBoundaryReason::Stage) => self.stage(wall),
+            Some(CommitBoundaryReason::Commit | CommitBoundaryReason::BeforeOpen) => {
+                self.commit(now, wall)
+            }
             None if self.coalescer.len() > 0 => {
                 match self.wait_deadline(wall).filter(|until| now < *until) {
                     Some(until) => Ok(LaneAction::Wait(until)),
@@ -358,7 +360,7 @@ impl LaneStateMachine {
             forget,
             upto,
         });
-        self.in_flight.push_back(InFlight {
+        self.in_flight.push_back(InFlightLaneCommit {
             commit: Arc::clone(&commit),
             seq: self.taken_seq,
         });
@@ -382,13 +384,13 @@ impl LaneStateMachine {
             let name = || shown(&row.table.name, row.key);
             let verdict = self.converter.translate(row, wall, &mut self.scratch);
             match verdict.map_err(|error| error.during(format!("copy {}", name())))? {
-                ConversionResult::LeaveOut(why) => {
+                RowConversionResult::LeaveOut(why) => {
                     self.left_out.push((why, name()));
                     changes.rewrite(index, ChangeOp::Delete, &[]);
                 }
-                ConversionResult::AsIs => {}
-                ConversionResult::Body => changes.rewrite(index, ChangeOp::Put, &self.scratch),
-                ConversionResult::Delete => changes.rewrite(index, ChangeOp::Delete, &[]),
+                RowConversionResult::AsIs => {}
+                RowConversionResult::Body => changes.rewrite(index, ChangeOp::Put, &self.scratch),
+                RowConversionResult::Delete => changes.rewrite(index, ChangeOp::Delete, &[]),
             }
         }
         Ok(changes)

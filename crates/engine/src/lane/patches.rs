@@ -37,10 +37,10 @@ use crate::lane::read_ahead::ReadAheadTracker;
 /// Only hashes of the keys are stored. A hash collision can make the sink refuse a patch, but never write a wrong row.
 // LIMIT: nine bytes for each key of one transaction, and only until the sink is consistent.
 #[derive(Debug, Default)]
-pub(crate) struct StagedKeys(HashMap<String, TouchedKeys>);
+pub(crate) struct StagedKeySet(HashMap<String, TouchedKeySet>);
 
 #[derive(Debug, Default)]
-struct TouchedKeys {
+struct TouchedKeySet {
     cleared: bool,
     /// Whether the key has a row.
     keys: HashMap<u64, bool, FixedState>,
@@ -48,13 +48,13 @@ struct TouchedKeys {
 
 const HASHER: FixedState = FixedState::with_seed(0x0073_7461_6765);
 
-impl StagedKeys {
+impl StagedKeySet {
     /// Records staged changes.
     pub(crate) fn note(&mut self, changes: &ChangeSelection) {
         for row in changes.iter() {
             if !self.0.contains_key(&row.table.name) {
                 self.0
-                    .insert(row.table.name.clone(), TouchedKeys::default());
+                    .insert(row.table.name.clone(), TouchedKeySet::default());
             }
             let Some(touched) = self.0.get_mut(&row.table.name) else {
                 continue;
@@ -87,13 +87,13 @@ impl StagedKeys {
 }
 
 /// Reads the rows that patches need, from both stores.
-pub(crate) struct PatchResolver {
+pub(crate) struct PartialUpdateResolver {
     pub(crate) source: Arc<dyn Source>,
     pub(crate) source_store: Arc<dyn RowStore>,
     pub(crate) sink_store: Arc<dyn RowStore>,
 }
 
-impl PatchResolver {
+impl PartialUpdateResolver {
     /// Returns whether any change is a patch.
     pub(crate) fn any(changes: &ChangeSelection) -> bool {
         changes.iter().any(|row| row.op == ChangeOp::Patch)
@@ -106,7 +106,7 @@ impl PatchResolver {
     pub(crate) async fn resolve(
         &self,
         changes: &ChangeSelection,
-        staged: &StagedKeys,
+        staged: &StagedKeySet,
         ahead: &ReadAheadTracker,
     ) -> Result<ChangeSelection> {
         let mut resolved = changes.clone();
@@ -160,7 +160,7 @@ impl PatchResolver {
         changes: &ChangeSelection,
         table: &Arc<SourceTable>,
         patches: Vec<usize>,
-        staged: &StagedKeys,
+        staged: &StagedKeySet,
     ) -> Result<Vec<usize>> {
         let mut missing = Vec::new();
         let mut unknown = Vec::new();

@@ -21,17 +21,17 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 use crate::clock::Clock;
-use crate::gauges::LaneReport;
+use crate::gauges::LaneCommitReporter;
 use crate::lane::append_only::AppendOnlyFilter;
 use crate::lane::keepalive::LaneKeepalive;
-use crate::lane::patches::{PatchResolver, StagedKeys};
+use crate::lane::patches::{PartialUpdateResolver, StagedKeySet};
 use crate::lane::progress::LaneProgress;
 use crate::lane::queue::LaneQueueReceiver;
 use crate::lane::read_ahead::ReadAheadTracker;
 use crate::lane::router::LaneWork;
 use crate::lane::{LaneAction, LaneStateMachine};
 use crate::retry::{self, ErrorReaction};
-use crate::status::RequestKind;
+use crate::status::BackendRequestKind;
 
 /// The signals between the lanes of a session and the loop that feeds them.
 #[derive(Clone, Debug)]
@@ -109,7 +109,7 @@ pub(crate) async fn unless_stopped<T>(
 
 /// The result of one call of [`LaneRunner::turn`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum RunnerStepResult {
+pub enum LaneStepResult {
     /// The lane has done something; the next turn may find more.
     Worked,
     /// The lane has nothing to do before this time, unless work arrives.
@@ -118,14 +118,14 @@ pub enum RunnerStepResult {
 
 /// A lane with its writer and its queue.
 pub struct LaneRunner {
-    pub(crate) report: LaneReport,
+    pub(crate) report: LaneCommitReporter,
     pub(crate) lane: LaneStateMachine,
     pub(crate) writer: Box<dyn SinkWriter>,
     pub(crate) inbox: LaneQueueReceiver,
     /// The answers to the commits in flight, in order.
     pub(crate) answers: VecDeque<BoxedFuture<'static, ()>>,
-    pub(crate) patches: PatchResolver,
-    pub(crate) staged: StagedKeys,
+    pub(crate) patches: PartialUpdateResolver,
+    pub(crate) staged: StagedKeySet,
     pub(crate) append_only: Option<Arc<AppendOnlyFilter>>,
     pub(crate) done: LaneProgress,
     pub(crate) signals: LaneSignals,
@@ -144,7 +144,7 @@ impl LaneRunner {
     }
 
     /// Does the lane's next action, such as sending a commit.
-    pub async fn turn(&mut self) -> Result<RunnerStepResult> {
+    pub async fn turn(&mut self) -> Result<LaneStepResult> {
         self.lane
             .expect_rows(!self.signals.read_ahead.is_consistent());
         if !self.lane.shows_life && self.answers.is_empty() {
@@ -157,7 +157,7 @@ impl LaneRunner {
             let has_room = self.answers.len() < self.lane.limits.in_flight;
             if !self.lane.is_ready() || !has_room {
                 self.wait_for_answer(0, has_room).await?;
-                return Ok(RunnerStepResult::Worked);
+                return Ok(LaneStepResult::Worked);
             }
         }
         let action = self.lane.next(self.clock.now(), self.clock.wall())?;
@@ -210,21 +210,21 @@ impl LaneRunner {
             }
             LaneAction::Wait(until) if self.lane.staged => {
                 self.keepalive.send_if_due().await;
-                return Ok(RunnerStepResult::Idle(until.min(self.keepalive.due())));
+                return Ok(LaneStepResult::Idle(until.min(self.keepalive.due())));
             }
             LaneAction::Wait(until) => {
                 if let Some(seq) = self.lane.idle_seq() {
                     self.publish(seq);
                 }
-                return Ok(RunnerStepResult::Idle(until));
+                return Ok(LaneStepResult::Idle(until));
             }
         }
-        Ok(RunnerStepResult::Worked)
+        Ok(LaneStepResult::Worked)
     }
 
-    /// While the sink is not consistent, completes the commit's patches from the source where needed; see [`PatchResolver`].
+    /// While the sink is not consistent, completes the commit's patches from the source where needed; see [`PartialUpdateResolver`].
     async fn resolve(&mut self, commit: Arc<LaneCommit>) -> Result<Arc<LaneCommit>> {
-        if self.signals.read_ahead.is_consistent() || !PatchResolver::any(&commit.changes) {
+        if self.signals.read_ahead.is_consistent() || !PartialUpdateResolver::any(&commit.changes) {
             self.staged.clear();
             return Ok(commit);
         }
@@ -274,16 +274,16 @@ impl LaneRunner {
         }
 
         let allowed = Box::pin(filter.apply(changes, fills_empty_sink, self.clock.wall()));
-        let allowed = self
-            .report
-            .status
-            .confirmed(RequestKind::Read, self.clock.now(), allowed);
+        let allowed =
+            self.report
+                .status
+                .confirmed(BackendRequestKind::Read, self.clock.now(), allowed);
         let allowed = waiting("the destination to say which events it has", allowed);
         self.keepalive.during(allowed).await.map(Some)
     }
 
     /// While the sink is not consistent, completes the patches in a piece of a large source transaction; see
-    /// [`PatchResolver`]. All earlier changes are already committed or staged.
+    /// [`PartialUpdateResolver`]. All earlier changes are already committed or staged.
     async fn resolve_staged(
         &mut self,
         mut changes: Arc<ChangeSelection>,
@@ -291,7 +291,7 @@ impl LaneRunner {
         if self.signals.read_ahead.is_consistent() {
             return Ok(changes);
         }
-        if PatchResolver::any(&changes) {
+        if PartialUpdateResolver::any(&changes) {
             let resolved = self
                 .patches
                 .resolve(&changes, &self.staged, &self.signals.read_ahead);
@@ -314,7 +314,8 @@ impl LaneRunner {
         let grace = self.timing.limits.stop_grace;
         while let Some(answer) = self.answers.front_mut() {
             let status = self.report.status.clone();
-            let answer = Box::pin(status.confirmed(RequestKind::Write, self.clock.now(), answer));
+            let answer =
+                Box::pin(status.confirmed(BackendRequestKind::Write, self.clock.now(), answer));
             let answer = collect_while(
                 &mut self.lane,
                 &self.inbox,
@@ -420,7 +421,7 @@ impl LaneRunner {
     /// Commits all work that the lane has received, except the beginning of an open source transaction.
     pub async fn drain(&mut self) -> Result<()> {
         self.lane.push(LaneWork::Flush);
-        while self.turn().await? == RunnerStepResult::Worked {
+        while self.turn().await? == LaneStepResult::Worked {
             if self.is_over() {
                 return Err(Error::stopped());
             }
@@ -509,7 +510,7 @@ pub(crate) fn run_on_thread(
                 unless_stopped(abandoned, runner.drain()),
             ));
         }
-        let RunnerStepResult::Idle(until) = runtime.block_on(of_pipeline(
+        let LaneStepResult::Idle(until) = runtime.block_on(of_pipeline(
             Arc::clone(&pipeline),
             unless_stopped(abandoned, runner.turn()),
         ))?

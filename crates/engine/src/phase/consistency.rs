@@ -1,11 +1,11 @@
 //! The steps by which a followed sink becomes consistent.
 
 use driftless_core::error::Result;
-use driftless_core::model::{Checkpoint, CheckpointEntry, Position, commit_time};
+use driftless_core::model::{Checkpoint, CheckpointMarker, Position, commit_time};
 use driftless_core::source::CompletenessEvidence;
 
 use crate::claimed_lanes::ClaimedLanes;
-use crate::phase::stale_tables::RefittedTables;
+use crate::phase::stale_tables::TablesReadyForResync;
 use crate::status::PipelinePhase;
 use crate::{gauges, session_plan};
 
@@ -30,7 +30,7 @@ pub(super) enum ConsistencyTracker {
 pub(super) fn record_consistent(
     claimed: &mut ClaimedLanes<'_>,
     consistency: &mut ConsistencyTracker,
-    refitted: Option<&RefittedTables>,
+    refitted: Option<&TablesReadyForResync>,
 ) -> Result<()> {
     let ConsistencyTracker::Until { head, is_flushed } = consistency else {
         return Ok(());
@@ -50,12 +50,12 @@ pub(super) fn record_consistent(
     }
     // The entry tells later sessions that lanes may no longer read rows ahead of the tail.
     let entry =
-        CheckpointEntry::Settled(session_plan::generation(std::slice::from_ref(frontier))).id();
+        CheckpointMarker::Settled(session_plan::generation(std::slice::from_ref(frontier))).id();
     let mut entries = Vec::new();
     if *frontier.get(&entry) != Position::End {
         // The first complete replica may come from a resync, too.
         entries.push((entry, Position::End));
-        entries.push((CheckpointEntry::Loaded.id(), Position::End));
+        entries.push((CheckpointMarker::Loaded.id(), Position::End));
     }
 
     let pipeline = claimed.pipeline;
@@ -77,7 +77,7 @@ pub(super) fn record_consistent(
         replaced.extend(
             earlier
                 .filter(session_plan::is_consent)
-                .map(CheckpointEntry::id),
+                .map(CheckpointMarker::id),
         );
         replaced.retain(|entry| !consent.contains(entry));
         entries.extend(consent.into_iter().map(|entry| (entry, Position::End)));
@@ -109,7 +109,7 @@ pub(super) fn is_recorded(claimed: &ClaimedLanes<'_>, consistency: &ConsistencyT
 pub(super) fn declare_consistent(
     claimed: &mut ClaimedLanes<'_>,
     consistency: &mut ConsistencyTracker,
-    refitted: Option<&RefittedTables>,
+    refitted: Option<&TablesReadyForResync>,
 ) {
     *consistency = ConsistencyTracker::Done;
     refitted.inspect(|tables| tables.publish(claimed.pipeline));

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use driftless_core::convert::RowConverter;
 use driftless_core::error::Result;
 use driftless_core::model::{
-    ChangeBatch, Checkpoint, CheckpointEntry, Position, UnixMicros, WalkId,
+    ChangeBatch, Checkpoint, CheckpointMarker, FullScanId, Position, UnixMicros,
 };
 use driftless_core::page_reader::PageReader;
 use driftless_core::store::RowStore;
@@ -19,7 +19,7 @@ use driftless_core::telemetry::waits::waiting;
 use crate::admission::WriteRefusal;
 use crate::claimed_lanes::{ClaimedLanes, PREPARE, SETTLE, SessionWakeup, TABLES};
 use crate::diff::comparison_counts::ComparisonCounts;
-use crate::diff::key_digest::KeyDigest;
+use crate::diff::key_digest::KeySetDigest;
 use crate::flow::resync_handoff::ResyncHandoff;
 use crate::phase::resync::{OnPage, ResyncComparer, all_ranges, swept_ranges};
 use crate::phase::snapshot;
@@ -51,7 +51,7 @@ pub struct CopyOutcome {
     /// Items that only the destination has and that were kept (`force` without `prune`).
     pub kept: u64,
     /// Digest of the keys that the destination now has, without items that expire.
-    keys: KeyDigest,
+    keys: KeySetDigest,
 }
 
 /// Copies everything once.
@@ -63,8 +63,8 @@ pub(crate) async fn run(
     claimed.set_phase(PipelinePhase::Snapshot, StatusReason::Copying);
     snapshot::align_lanes(claimed, lanes).await?;
     let newest = session_plan::newest_clone(lanes);
-    let last = WalkId::Clone(newest);
-    let entry = WalkId::Clone(newest).id();
+    let last = FullScanId::Clone(newest);
+    let entry = FullScanId::Clone(newest).id();
     let resumes = newest > 0
         && lanes
             .iter()
@@ -72,7 +72,7 @@ pub(crate) async fn run(
     let has_copy = session_plan::is_replaced(lanes)
         || lanes
             .iter()
-            .any(|lane| lane.names(&CheckpointEntry::Loaded.id()));
+            .any(|lane| lane.names(&CheckpointMarker::Loaded.id()));
     if has_copy {
         preflight::refuse_untrusted_source(pipeline).await?;
     }
@@ -143,7 +143,7 @@ pub(crate) async fn run(
             .await?;
     }
     let entries = [
-        CheckpointEntry::Loaded.id(),
+        CheckpointMarker::Loaded.id(),
         session_plan::cloned(&pipeline.settings.scope.extent, &copied.keys),
     ];
     snapshot::finish(claimed, walk, &entries).await?;
@@ -180,8 +180,8 @@ async fn begin(
     lanes: &[Checkpoint],
     number: u64,
     is_seeded: bool,
-) -> Result<WalkId> {
-    let walk = WalkId::Clone(number);
+) -> Result<FullScanId> {
+    let walk = FullScanId::Clone(number);
     let mut upto = vec![(walk.id(), Position::Start)];
     upto.extend(preflight::source_entries(claimed.pipeline).await?);
     let count = claimed.pipeline.settings.parallel.clamp(1, 64);
@@ -208,7 +208,7 @@ async fn compare(
     compares_all: bool,
     keep_extra: bool,
     on_page: &mut OnPage<'_>,
-) -> Result<(ComparisonCounts, KeyDigest)> {
+) -> Result<(ComparisonCounts, KeySetDigest)> {
     let pipeline = claimed.pipeline;
     let handoff = ResyncHandoff::default();
     let comparer = ResyncComparer::new(claimed, &handoff);
@@ -288,10 +288,10 @@ pub(crate) async fn refuse_added_items(
 }
 
 /// Returns the digest of the sink's keys, for the tables that the source has.
-async fn keys(pipeline: &EnginePipeline) -> Result<KeyDigest> {
+async fn keys(pipeline: &EnginePipeline) -> Result<KeySetDigest> {
     let tables = pipeline.source_store.tables().await?;
     let store = pipeline.sink_store.as_ref();
-    let mut keys = KeyDigest::default();
+    let mut keys = KeySetDigest::default();
     for (range, _) in swept_ranges(pipeline).await? {
         if !tables.iter().any(|table| table.name == range.table.name) {
             continue;

@@ -11,7 +11,7 @@
 use std::sync::Arc;
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Checkpoint, CheckpointEntry, PartitionId, Position, SourceTable};
+use driftless_core::model::{Checkpoint, CheckpointMarker, PartitionId, Position, SourceTable};
 use driftless_core::store::{RowStore, TableFingerprint};
 
 use crate::claimed_lanes::ClaimedLanes;
@@ -39,7 +39,7 @@ pub(crate) fn entries(
 }
 
 fn all_entries(streamed: &StreamedTables) -> Vec<(PartitionId, Position)> {
-    let first = (!streamed.is_empty()).then(|| (CheckpointEntry::Table("").id(), Position::End));
+    let first = (!streamed.is_empty()).then(|| (CheckpointMarker::Table("").id(), Position::End));
     first
         .into_iter()
         .chain(streamed.iter().map(|(_, stamp)| entry(stamp)))
@@ -52,7 +52,7 @@ fn entry(stamp: &TableFingerprint) -> (PartitionId, Position) {
     } else {
         Position::at(&stamp.fingerprint)
     };
-    (CheckpointEntry::Table(&stamp.id).id(), fingerprint)
+    (CheckpointMarker::Table(&stamp.id).id(), fingerprint)
 }
 
 /// Returns whether the stream has delivered every change of a table since the table was copied. `entry` holds the
@@ -95,7 +95,7 @@ pub(crate) async fn prove(
     if !lost.is_empty() && !stale_tables::may_isolate(claimed) {
         // Record the loss first. The sink is about to create these tables again, and after a crash the next session
         // would not notice that they are empty.
-        upto = vec![(CheckpointEntry::Replaced.id(), Position::End)];
+        upto = vec![(CheckpointMarker::Replaced.id(), Position::End)];
     }
     if let Some(seq) = replace_entries(claimed, &upto)? {
         claimed.wait_until_durable(seq).await?;
@@ -182,14 +182,14 @@ fn missing_entries(
 ) -> Result<Vec<(PartitionId, Position)>> {
     if !lanes
         .iter()
-        .all(|lane| lane.names(&CheckpointEntry::Table("").id()))
+        .all(|lane| lane.names(&CheckpointMarker::Table("").id()))
     {
         return Ok(all_entries(streamed));
     }
     let lacks_changes = |stamp: &TableFingerprint| {
         lanes
             .iter()
-            .any(|lane| !has_all_changes(lane.get(&CheckpointEntry::Table(&stamp.id).id()), stamp))
+            .any(|lane| !has_all_changes(lane.get(&CheckpointMarker::Table(&stamp.id).id()), stamp))
     };
     let incomplete = streamed.iter().filter(|(_, stamp)| lacks_changes(stamp));
     let names: Vec<&str> = incomplete
@@ -218,7 +218,7 @@ fn missing_entries(
 #[cfg(test)]
 mod tests {
     use driftless_core::error::ErrorKind;
-    use driftless_core::model::WalkId;
+    use driftless_core::model::FullScanId;
 
     use super::*;
 
@@ -264,15 +264,15 @@ mod tests {
 
     #[test]
     fn tables_pinned_without_marks_are_recorded_as_complete() {
-        let old: Checkpoint = [(WalkId::Snapshot(1).id(), Position::End)]
+        let old: Checkpoint = [(FullScanId::Snapshot(1).id(), Position::End)]
             .into_iter()
             .collect();
         let upto = missing_entries(&[old.clone(), began(&["1"])], &tables(&["1"])).unwrap();
         assert_eq!(
             upto,
             [
-                (CheckpointEntry::Table("").id(), Position::End),
-                (CheckpointEntry::Table("1").id(), Position::End)
+                (CheckpointMarker::Table("").id(), Position::End),
+                (CheckpointMarker::Table("1").id(), Position::End)
             ]
         );
         assert_eq!(
@@ -284,7 +284,7 @@ mod tests {
         let upto = missing_entries(&[began(&["1"])], &now).unwrap();
         assert_eq!(
             upto,
-            [(CheckpointEntry::Table("1").id(), Position::at("a"))],
+            [(CheckpointMarker::Table("1").id(), Position::at("a"))],
             "the fingerprint was unknown"
         );
     }
@@ -296,7 +296,7 @@ mod tests {
         assert_eq!(missing_entries(&lanes, &of("a")).unwrap(), []);
         assert_eq!(
             missing_entries(&lanes, &of("ab")).unwrap(),
-            [(CheckpointEntry::Table("1").id(), Position::at("ab"))]
+            [(CheckpointMarker::Table("1").id(), Position::at("ab"))]
         );
         assert_eq!(
             missing_entries(&lanes, &of("b")).unwrap_err().kind(),

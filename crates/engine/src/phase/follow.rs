@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use driftless_core::error::{Error, ErrorKind, Result};
 use driftless_core::model::{
-    BrakeHold, ChangeBatch, ChangeOp, Checkpoint, CheckpointEntry, Position, SourceTable, WalkId,
+    BrakeHold, ChangeBatch, ChangeOp, Checkpoint, CheckpointMarker, FullScanId, Position,
+    SourceTable,
 };
 use driftless_core::source::{BoxedFuture, CaptureMethod, ChangeStream};
 use tokio::sync::{mpsc, oneshot};
@@ -15,15 +16,15 @@ use tokio::sync::{mpsc, oneshot};
 use crate::brake::DamageBrake;
 use crate::claimed_lanes::{ClaimedLanes, SessionWakeup};
 use crate::diff::comparison_counts::ComparisonCounts;
-use crate::diff::recent_changes::RecentChanges;
+use crate::diff::recent_changes::RecentChangeLog;
 use crate::flow::resync_handoff::ResyncHandoff;
 use crate::lane::commit_builder::new_rows;
 use crate::phase::consistency::{
     ConsistencyTracker, declare_consistent, is_recorded, publish_state, record_consistent,
 };
-use crate::phase::lineage_watch::LineageWatch;
+use crate::phase::lineage_watch::SourceLineageWatcher;
 use crate::phase::resync::ResyncComparer;
-use crate::phase::stale_tables::{self, RefittedTables};
+use crate::phase::stale_tables::{self, TablesReadyForResync};
 use crate::phase::{covered_tables, hold, snapshot};
 use crate::pipeline::{EnginePipeline, RepairRequest};
 use crate::session_plan::{self, SessionPlan};
@@ -34,28 +35,28 @@ use crate::{gauges, preflight};
 pub(crate) enum FollowEndReason {
     Held(BrakeHold),
     /// The lanes have committed everything. The next tail must include these tables.
-    Refitted(RefittedTables),
+    Refitted(TablesReadyForResync),
 }
 
 /// The event that ended a wait.
 enum FollowWakeup {
     Batch(ChangeBatch),
     Compared(Result<ComparisonCounts>),
-    /// A side task has left something for the loop: a request of the comparer in `SideTasks::handoff`, the source's
-    /// head in `SideTasks::answer`, or its new lineage.
+    /// A side task has left something for the loop: a request of the comparer in `FollowBackgroundTasks::handoff`, the source's
+    /// head in `FollowBackgroundTasks::answer`, or its new lineage.
     Noted,
     /// The result of building the sink's deferred keys and indexes.
     Built(Result<()>),
     Repair(Option<RepairRequest>),
     /// The brake's verdict on the repair of a known difference.
     Judged(Result<Option<BrakeHold>>),
-    Refitted(Result<RefittedTables>),
+    Refitted(Result<TablesReadyForResync>),
     /// The source's current tables.
     Tables(Result<Vec<Arc<SourceTable>>>),
 }
 
 /// The tasks that run beside the tail.
-struct SideTasks<'p> {
+struct FollowBackgroundTasks<'p> {
     handoff: &'p ResyncHandoff,
     /// The running walk of a resync or repair.
     comparer: Option<BoxedFuture<'p, ComparisonCounts>>,
@@ -75,10 +76,10 @@ struct SideTasks<'p> {
     /// Whether the last check found a table whose changes the stream may have missed.
     tables_check_failed: bool,
     /// The wait for stale tables that can be resynced, and then its result.
-    refitting: Option<BoxedFuture<'p, RefittedTables>>,
-    refitted: Option<RefittedTables>,
+    refitting: Option<BoxedFuture<'p, TablesReadyForResync>>,
+    refitted: Option<TablesReadyForResync>,
     consistency: ConsistencyTracker,
-    lineage: LineageWatch<'p>,
+    lineage: SourceLineageWatcher<'p>,
 }
 
 /// Follows the source's open stream `tail` and resyncs the `refitted` tables. Sets `made_progress` once the sink is
@@ -88,7 +89,7 @@ pub(crate) async fn run(
     tail: &mut dyn ChangeStream,
     plan: SessionPlan,
     tables: &[Arc<SourceTable>],
-    refitted: Option<&RefittedTables>,
+    refitted: Option<&TablesReadyForResync>,
     repairs: &mut mpsc::Receiver<RepairRequest>,
     made_progress: &mut bool,
 ) -> Result<FollowEndReason> {
@@ -113,7 +114,7 @@ pub(crate) async fn run(
     status.recent_changes().resume(claimed.dispatcher.routed());
 
     let handoff = ResyncHandoff::default();
-    let mut tasks = SideTasks::new(claimed, &handoff, &plan, refitted, requester);
+    let mut tasks = FollowBackgroundTasks::new(claimed, &handoff, &plan, refitted, requester);
     loop {
         advance_and_release(claimed, tail, &handoff).await?;
         assert!(
@@ -176,7 +177,7 @@ pub(crate) async fn run(
 /// Lets the lanes write the changes that they have, then returns `error`.
 async fn drain_and_fail(
     claimed: &mut ClaimedLanes<'_>,
-    tasks: SideTasks<'_>,
+    tasks: FollowBackgroundTasks<'_>,
     error: Error,
 ) -> Result<FollowEndReason> {
     drop(tasks);
@@ -186,17 +187,17 @@ async fn drain_and_fail(
     Err(error)
 }
 
-impl<'p> SideTasks<'p> {
+impl<'p> FollowBackgroundTasks<'p> {
     /// Prepares the tasks that run beside the tail, and starts the resync if `plan` has one.
     fn new(
         claimed: &ClaimedLanes<'p>,
         handoff: &'p ResyncHandoff,
         plan: &SessionPlan,
-        refitted: Option<&'p RefittedTables>,
+        refitted: Option<&'p TablesReadyForResync>,
         requester: Option<RepairRequest>,
     ) -> Self {
         let frontier = claimed.dispatcher.frontier().checkpoint();
-        let has_entries = frontier.names(&CheckpointEntry::Table("").id());
+        let has_entries = frontier.names(&CheckpointMarker::Table("").id());
         let tables = Box::pin(covered_tables::read_after_pause(
             claimed.pipeline,
             has_entries,
@@ -231,7 +232,7 @@ impl<'p> SideTasks<'p> {
             refitting: None,
             refitted: None,
             consistency,
-            lineage: LineageWatch::new(claimed),
+            lineage: SourceLineageWatcher::new(claimed),
         }
     }
 
@@ -279,7 +280,7 @@ impl<'p> SideTasks<'p> {
     }
 
     /// Has the stale tables refitted. Returns some, once the lanes have received the tail up to their head.
-    fn next_refitted(&mut self, claimed: &ClaimedLanes<'p>) -> Option<RefittedTables> {
+    fn next_refitted(&mut self, claimed: &ClaimedLanes<'p>) -> Option<TablesReadyForResync> {
         if self.refitting.is_none() && self.refitted.is_none() && self.building.is_none() {
             let brake = hold::brake_for_resync(claimed).map(DamageBrake::without_census);
             self.refitting = Some(Box::pin(stale_tables::refit(claimed.pipeline, brake)));
@@ -430,7 +431,7 @@ fn note_recent(claimed: &ClaimedLanes<'_>, batch: &ChangeBatch) {
         .is_some_and(|feed| feed.way == CaptureMethod::Compare);
     let mut recent = pipeline.status.recent_changes();
     if is_polled {
-        *recent = RecentChanges::default();
+        *recent = RecentChangeLog::default();
     } else {
         recent.note(batch, claimed.dispatcher.routed());
     }
@@ -484,19 +485,19 @@ async fn resync_first(claimed: &mut ClaimedLanes<'_>) -> Result<SessionPlan> {
     claimed.set_phase(state, reason);
     claimed.signals.read_ahead.set_consistent(false);
     gauges::consistency(pipeline.settings.id.as_str(), false);
-    let walk = WalkId::Snapshot(generation);
+    let walk = FullScanId::Snapshot(generation);
     let mut upto = vec![
         (walk.id(), Position::Start),
-        (WalkId::Sweep(generation).id(), Position::Start),
+        (FullScanId::Sweep(generation).id(), Position::Start),
     ];
     upto.extend(snapshot::range_entries(
         walk,
         &pipeline.source_store.ranges(1).await?,
     ));
     let forget = [
-        WalkId::Snapshot(last).id(),
-        WalkId::Sweep(last).id(),
-        CheckpointEntry::Settled(last).id(),
+        FullScanId::Snapshot(last).id(),
+        FullScanId::Sweep(last).id(),
+        CheckpointMarker::Settled(last).id(),
     ];
     claimed.edit_checkpoint(&forget, &upto).await?;
     Ok(SessionPlan::Resync { generation })

@@ -10,7 +10,7 @@ use crate::{gauges, session_plan};
 /// A suspected gap: the source has refused to continue from a position. The next session treats it as a gap only if the
 /// sink's checkpoint is still at that position. If the checkpoint has moved, another process has continued the stream.
 #[derive(Debug)]
-pub(crate) struct SuspectedGap {
+pub(crate) struct SuspectedStreamGap {
     /// The position of the stream.
     pub(crate) at: Checkpoint,
     /// The cause of the gap: the source's error message, or a description of the data that the sink has lost.
@@ -19,7 +19,7 @@ pub(crate) struct SuspectedGap {
     pub(crate) reported: bool,
 }
 
-impl SuspectedGap {
+impl SuspectedStreamGap {
     /// Returns a gap if the sink has reported that the copy's data is lost, although its checkpoints remain.
     pub(crate) fn of_lost_data(lanes: &[Checkpoint]) -> Option<Self> {
         let why = "the destination does not hold all data that this pipeline wrote: tables were dropped, or another \
@@ -34,7 +34,7 @@ impl SuspectedGap {
 
 impl ClaimedLanes<'_> {
     /// Reports a gap once, and shows it in the status.
-    pub(crate) fn report_gap(&self, gap: &SuspectedGap) {
+    pub(crate) fn report_gap(&self, gap: &SuspectedStreamGap) {
         if !gap.reported {
             gauges::gap_opened(self.pipeline.settings.id.as_str(), &gap.why);
         }

@@ -12,7 +12,8 @@ use driftless_core::batch_pool::BatchPool;
 use driftless_core::control_record::ControlRecord;
 use driftless_core::error::{Error, ErrorKind, Result};
 use driftless_core::model::{
-    BrakeHold, Checkpoint, ConsentScope, DamageAcceptance, DetectedDamage, HeldBacklog, commit_time,
+    BrakeHold, Checkpoint, ConsentScope, DamageAcceptance, DetectedDamage, HeldDamageBacklog,
+    commit_time,
 };
 use driftless_core::page_reader::each_row_within;
 use driftless_core::source::BoxedFuture;
@@ -20,7 +21,7 @@ use driftless_core::telemetry::waits::waiting;
 use tokio::sync::mpsc;
 
 use crate::admission::WriteRefusal;
-use crate::brake::{BrakeRules, BrakeThreshold, DamageBrake};
+use crate::brake::{DamageBrake, DamageBrakeRules, DeletionThreshold};
 use crate::claimed_lanes::ClaimedLanes;
 use crate::pipeline::{EnginePipeline, RepairRequest};
 use crate::status::PipelinePhase;
@@ -52,7 +53,7 @@ pub(crate) async fn wait(
         if !pipeline.is_told_to_replace() {
             return hold;
         }
-        let named = hold.acceptance(&HeldBacklog::default(), ConsentScope::Named);
+        let named = hold.acceptance(&HeldDamageBacklog::default(), ConsentScope::Named);
         hold.clone().accept(
             &hold,
             &DamageAcceptance {
@@ -267,8 +268,11 @@ pub(crate) async fn take_census(
 ///
 /// # Errors
 /// When the destination does not answer.
-pub async fn census(pipeline: &EnginePipeline, threshold: BrakeThreshold) -> Result<DamageBrake> {
-    let mut brake = DamageBrake::new(BrakeRules {
+pub async fn census(
+    pipeline: &EnginePipeline,
+    threshold: DeletionThreshold,
+) -> Result<DamageBrake> {
+    let mut brake = DamageBrake::new(DamageBrakeRules {
         policy: Arc::clone(&pipeline.damage_policy),
         threshold,
     });

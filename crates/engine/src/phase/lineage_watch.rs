@@ -4,19 +4,19 @@
 //! look as if the source had gone back to the moment of that switchover.
 
 use driftless_core::error::Result;
-use driftless_core::model::{Checkpoint, CheckpointEntry, Position};
+use driftless_core::model::{Checkpoint, CheckpointMarker, Position};
 use futures_util::future::BoxFuture;
 
 use crate::claimed_lanes::ClaimedLanes;
 use crate::pipeline::EnginePipeline;
 
 /// Waits for the next lineage, and then for the moment at which it can be recorded.
-pub(super) enum LineageWatch<'p> {
+pub(super) enum SourceLineageWatcher<'p> {
     Asking(BoxFuture<'p, (String, Checkpoint)>),
     Found { lineage: String, from: Checkpoint },
 }
 
-impl<'p> LineageWatch<'p> {
+impl<'p> SourceLineageWatcher<'p> {
     pub(super) fn new(claimed: &ClaimedLanes<'p>) -> Self {
         let known = claimed.dispatcher.routed().lineage().map(str::to_owned);
         Self::Asking(Box::pin(next_lineage(claimed.pipeline, known)))
@@ -44,8 +44,8 @@ impl<'p> LineageWatch<'p> {
 
         let old = routed
             .lineage()
-            .map(|known| CheckpointEntry::Lineage(known).id());
-        let new = (CheckpointEntry::Lineage(lineage).id(), Position::End);
+            .map(|known| CheckpointMarker::Lineage(known).id());
+        let new = (CheckpointMarker::Lineage(lineage).id(), Position::End);
         claimed.dispatcher.edit_checkpoint(old.as_slice(), &[new])?;
         *self = Self::new(claimed);
         Ok(())

@@ -16,14 +16,15 @@ use driftless_core::batch_pool::BatchPool;
 use driftless_core::error::Result;
 use driftless_core::failpoint;
 use driftless_core::model::{
-    ChangeBatch, ChangeOp, Checkpoint, PartitionId, Position, PositionStepping, SourceTable, WalkId,
+    ChangeBatch, ChangeOp, Checkpoint, FullScanId, PartitionId, Position, PositionDerivation,
+    SourceTable,
 };
 use driftless_core::store::{RowStore, ScanRange};
 
 use crate::claimed_lanes::ClaimedLanes;
 use crate::diff::compare::{self, RowDifference};
 use crate::diff::comparison_counts::ComparisonCounts;
-use crate::diff::key_digest::KeyDigest;
+use crate::diff::key_digest::KeySetDigest;
 use crate::diff::key_lookup::KeyLookup;
 use crate::flow::changed_key_window::ChangedKeyWindow;
 use crate::flow::resync_handoff::ResyncHandoff;
@@ -41,7 +42,7 @@ const PAGES: usize = 64;
 pub(crate) type OnPage<'a> = dyn FnMut(&ChangeBatch) -> Result<()> + Send + 'a;
 
 /// The store that a walk scans.
-enum ScannedStore<'l, 'f> {
+enum ScannedSide<'l, 'f> {
     /// The source, with a function to call for each page.
     Source(&'l mut OnPage<'f>),
     Sink,
@@ -60,7 +61,7 @@ pub(crate) struct ResyncComparer<'a> {
     pub(crate) keep_extra: bool,
     pub(crate) tally: ComparisonCounts,
     /// Digest of the keys that both the sink and the source have.
-    pub(crate) common: KeyDigest,
+    pub(crate) common: KeySetDigest,
 }
 
 /// Ranges of a store, each with the position from which to read it.
@@ -77,7 +78,7 @@ impl<'a> ResyncComparer<'a> {
             live: true,
             keep_extra: claimed.foreign && !claimed.pipeline.settings.permissions.prune,
             tally: ComparisonCounts::default(),
-            common: KeyDigest::default(),
+            common: KeySetDigest::default(),
         }
     }
 
@@ -87,14 +88,14 @@ impl<'a> ResyncComparer<'a> {
         generation: u64,
         checkpoint: Checkpoint,
     ) -> Result<ComparisonCounts> {
-        let snapshot = WalkId::Snapshot(generation);
+        let snapshot = FullScanId::Snapshot(generation);
         if *checkpoint.get(&snapshot.id()) != Position::End {
             let ranges = resumed(self.source.as_ref(), &checkpoint, snapshot).await?;
             self.walk_source(Some(snapshot), ranges, &mut |_| Ok(()))
                 .await?;
             self.finish(snapshot, &checkpoint).await?;
         }
-        let sweep = WalkId::Sweep(generation);
+        let sweep = FullScanId::Sweep(generation);
         let sink = self.pipeline.sink_store.as_ref();
         let mut ranges = resumed(sink, &checkpoint, sweep).await?;
         if sweep.ranges(&checkpoint).next().is_none() {
@@ -154,7 +155,7 @@ impl<'a> ResyncComparer<'a> {
     /// checkpoint records the walk under this name.
     pub(crate) async fn walk_source(
         &mut self,
-        id: Option<WalkId>,
+        id: Option<FullScanId>,
         ranges: PendingRanges,
         on_page: &mut OnPage<'_>,
     ) -> Result<()> {
@@ -166,7 +167,7 @@ impl<'a> ResyncComparer<'a> {
                     &range,
                     &range.table,
                     after,
-                    &mut ScannedStore::Source(&mut *on_page),
+                    &mut ScannedSide::Source(&mut *on_page),
                 )
                 .await;
             walked.map_err(|error| error.in_tables([&range.table.name]))?;
@@ -178,7 +179,7 @@ impl<'a> ResyncComparer<'a> {
     /// walk under this name.
     pub(crate) async fn walk_sink(
         &mut self,
-        id: Option<WalkId>,
+        id: Option<FullScanId>,
         ranges: PendingRanges,
     ) -> Result<()> {
         let tables: HashMap<_, _> = self
@@ -195,7 +196,7 @@ impl<'a> ResyncComparer<'a> {
                 continue;
             };
             let walked = self
-                .walk_range(id, &range, table, after, &mut ScannedStore::Sink)
+                .walk_range(id, &range, table, after, &mut ScannedSide::Sink)
                 .await;
             walked.map_err(|error| error.in_tables([&table.name]))?;
         }
@@ -206,22 +207,22 @@ impl<'a> ResyncComparer<'a> {
     /// the differences. If `walk` is given, also records the position in the checkpoint.
     async fn walk_range(
         &mut self,
-        walk: Option<WalkId>,
+        walk: Option<FullScanId>,
         range: &ScanRange,
         table: &Arc<SourceTable>,
         mut after: Position,
-        scanned: &mut ScannedStore<'_, '_>,
+        scanned: &mut ScannedSide<'_, '_>,
     ) -> Result<()> {
         while after != Position::End {
             self.open(ChangedKeyWindow::default()).await?;
             let mut rows = self.repair_batch().await;
             for _ in 0..PAGES {
                 after = match scanned {
-                    ScannedStore::Source(on_page) => {
+                    ScannedSide::Source(on_page) => {
                         self.source_page(range, &after, &mut rows, &mut **on_page)
                             .await?
                     }
-                    ScannedStore::Sink => self.sink_page(range, table, &after, &mut rows).await?,
+                    ScannedSide::Sink => self.sink_page(range, table, &after, &mut rows).await?,
                 };
                 // Another page may not fit into a batch that is more than half full.
                 if after == Position::End || rows.bytes() > self.pool.batch_bytes() / 2 {
@@ -424,7 +425,7 @@ impl<'a> ResyncComparer<'a> {
         page.begin(
             &PartitionId::new("!repair"),
             after.clone(),
-            PositionStepping::Key,
+            PositionDerivation::Key,
         );
         let page = store
             .scan(range, after, page, self.pool.batch_bytes() / 2)
@@ -442,12 +443,12 @@ impl<'a> ResyncComparer<'a> {
         rows.begin(
             &PartitionId::new("!repair"),
             Position::Start,
-            PositionStepping::Ordinal,
+            PositionDerivation::Ordinal,
         );
         rows
     }
 
-    async fn finish(&self, walk: WalkId, checkpoint: &Checkpoint) -> Result<()> {
+    async fn finish(&self, walk: FullScanId, checkpoint: &Checkpoint) -> Result<()> {
         let names = walk
             .ranges(checkpoint)
             .map(|(name, _)| walk.range(name))
@@ -472,7 +473,7 @@ pub(crate) async fn all_ranges(store: &dyn RowStore) -> Result<PendingRanges> {
 pub(crate) async fn resumed(
     store: &dyn RowStore,
     checkpoint: &Checkpoint,
-    walk: WalkId,
+    walk: FullScanId,
 ) -> Result<PendingRanges> {
     let mut ranges = Vec::new();
     for (name, position) in walk.ranges(checkpoint) {

@@ -8,7 +8,8 @@ use driftless_core::batch_pool::BatchPool;
 use driftless_core::error::Result;
 use driftless_core::failpoint;
 use driftless_core::model::{
-    ChangeBatch, Checkpoint, CheckpointEntry, PartitionId, Position, PositionStepping, WalkId,
+    ChangeBatch, Checkpoint, CheckpointMarker, FullScanId, PartitionId, Position,
+    PositionDerivation,
 };
 use driftless_core::source::BoxedFuture;
 use driftless_core::store::{RowStore, ScanRange};
@@ -27,7 +28,7 @@ const AT_ONCE_MAX: usize = 8;
 
 /// Makes the first copy of the given generation, or the rest of it after a restart.
 pub(crate) async fn run(claimed: &mut ClaimedLanes<'_>, generation: u64) -> Result<()> {
-    let walk = WalkId::Snapshot(generation);
+    let walk = FullScanId::Snapshot(generation);
     failpoint::reach("snapshot-begins");
     let (store, _) = view(claimed.pipeline).await?;
     let from = claimed.dispatcher.frontier().checkpoint().tail();
@@ -35,7 +36,7 @@ pub(crate) async fn run(claimed: &mut ClaimedLanes<'_>, generation: u64) -> Resu
     claimed.signals.set_fills_empty_sink(true);
     copy(claimed, walk, &store, &mut |_| Ok(())).await?;
     claimed.signals.set_fills_empty_sink(false);
-    finish(claimed, walk, &[CheckpointEntry::Loaded.id()]).await?;
+    finish(claimed, walk, &[CheckpointMarker::Loaded.id()]).await?;
     let walk = claimed.pipeline.status.get().walk;
     gauges::loaded(claimed.pipeline.settings.id.as_str(), walk.rows, walk.bytes);
     Ok(())
@@ -50,8 +51,10 @@ pub(crate) async fn align_lanes(
     let pipeline = claimed.pipeline;
     let slowest = Checkpoint::meet(lanes);
     let is_uneven = |(name, at): &(&PartitionId, &Position)| {
-        matches!(CheckpointEntry::of(name), Some(CheckpointEntry::Range(..)))
-            && lanes.iter().all(|lane| lane.names(name))
+        matches!(
+            CheckpointMarker::of(name),
+            Some(CheckpointMarker::Range(..))
+        ) && lanes.iter().all(|lane| lane.names(name))
             && lanes.iter().any(|lane| lane.get(name) != *at)
     };
     let upto: Vec<_> = slowest
@@ -86,7 +89,7 @@ pub(crate) async fn view(pipeline: &EnginePipeline) -> Result<(Arc<dyn RowStore>
 
 /// Returns a checkpoint entry for each of `ranges`, with the position `Start`.
 pub(crate) fn range_entries(
-    walk: WalkId,
+    walk: FullScanId,
     ranges: &[ScanRange],
 ) -> impl Iterator<Item = (PartitionId, Position)> {
     ranges
@@ -97,7 +100,7 @@ pub(crate) fn range_entries(
 /// Records a walk as finished in every lane's checkpoint. The same commit adds `entries` and removes the walk's ranges.
 pub(crate) async fn finish(
     claimed: &mut ClaimedLanes<'_>,
-    walk: WalkId,
+    walk: FullScanId,
     entries: &[PartitionId],
 ) -> Result<()> {
     let frontier = claimed.dispatcher.frontier().checkpoint();
@@ -117,7 +120,7 @@ pub(crate) async fn finish(
 /// Copies every unfinished range of a walk from its position in the lanes' checkpoints. Calls `on_page` for each page.
 pub(crate) async fn copy(
     claimed: &mut ClaimedLanes<'_>,
-    walk: WalkId,
+    walk: FullScanId,
     store: &Arc<dyn RowStore>,
     on_page: &mut OnPage<'_>,
 ) -> Result<()> {
@@ -183,7 +186,7 @@ pub(crate) async fn copy(
 fn page(
     store: Arc<dyn RowStore>,
     pool: BatchPool,
-    walk: WalkId,
+    walk: FullScanId,
     range: ScanRange,
     after: Position,
 ) -> BoxedFuture<'static, (ScanRange, ChangeBatch)> {
@@ -192,7 +195,7 @@ fn page(
         batch.begin(
             &walk.range(&range.name),
             after.clone(),
-            PositionStepping::Key,
+            PositionDerivation::Key,
         );
         let scan = store.scan(&range, &after, batch, pool.batch_bytes());
         let batch = waiting("the source to return a page of rows", scan).await?;

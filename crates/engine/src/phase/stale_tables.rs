@@ -6,7 +6,7 @@
 //! 1. [`refit`]: the source streams the table, and the sink takes its rows. If not, it is *stopped* until a retry.
 //! 2. The tail passes a head that is newer than the table's definition, and is opened again with the table. So it brings
 //!    no row in an older definition.
-//! 3. [`RefittedTables::compare`] writes the differences through windows.
+//! 3. [`TablesReadyForResync::compare`] writes the differences through windows.
 //! 4. The tail passes another head, and the table is consistent with the others.
 //!
 //! Invariant: the checkpoint lists a stale table before it moves past any change of that table, and until step 4. After
@@ -19,7 +19,7 @@ use std::sync::Arc;
 
 use driftless_core::error::{Error, ErrorKind, Result};
 use driftless_core::model::{
-    ChangeBatch, ChangeEdit, Checkpoint, CheckpointEntry, DetectedDamage, PartitionId, Position,
+    ChangeBatch, ChangeEdit, Checkpoint, CheckpointMarker, DetectedDamage, PartitionId, Position,
     SourceTable,
 };
 use driftless_core::page_reader::each_row_of;
@@ -191,9 +191,9 @@ fn for_the_brake(damage: &dyn Display) -> Error {
 }
 
 /// Leaves out the changes of the tables with these names.
-pub(crate) struct WithoutTables(pub(crate) BTreeSet<String>);
+pub(crate) struct TableExclusionFilter(pub(crate) BTreeSet<String>);
 
-impl RowTransform for WithoutTables {
+impl RowTransform for TableExclusionFilter {
     fn rows(&self, batch: &mut ChangeBatch) -> Result<()> {
         batch.edit(|row, _| {
             Ok(if self.0.contains(&row.table.name) {
@@ -219,17 +219,17 @@ pub(crate) fn without(
 /// Returns the entries of the tables that a tail must leave out.
 pub(crate) fn left_out(
     pipeline: &EnginePipeline,
-    refitted: Option<&RefittedTables>,
+    refitted: Option<&TablesReadyForResync>,
 ) -> Vec<(PartitionId, Position)> {
     let names = pipeline.status.get().stale_tables.into_keys();
     let names = names.filter(|name| refitted.is_none_or(|refitted| !refitted.names.contains(name)));
     names
-        .map(|name| (CheckpointEntry::Stale(&name).id(), Position::End))
+        .map(|name| (CheckpointMarker::Stale(&name).id(), Position::End))
         .collect()
 }
 
 /// Stale tables that are ready for their resync.
-pub(crate) struct RefittedTables {
+pub(crate) struct TablesReadyForResync {
     /// Their names, and those of stale tables that the source no longer streams.
     pub(crate) names: BTreeSet<String>,
     /// After this head, their changes have the definitions in `tables`.
@@ -247,7 +247,7 @@ pub(crate) struct RefittedTables {
 pub(crate) async fn refit(
     pipeline: &EnginePipeline,
     brake: Option<DamageBrake>,
-) -> Result<RefittedTables> {
+) -> Result<TablesReadyForResync> {
     let periods = pipeline.settings.timing.periods;
     loop {
         // A table that fails ends the resync of those beside it, so stopped tables come last.
@@ -313,7 +313,7 @@ async fn try_refit(
     pipeline: &EnginePipeline,
     mut names: BTreeSet<String>,
     brake: Option<&DamageBrake>,
-) -> Result<Result<RefittedTables, DetectedDamage>> {
+) -> Result<Result<TablesReadyForResync, DetectedDamage>> {
     pipeline.source.resync_position().await?;
     let store = &*pipeline.source_store;
     let (tables, others): (Vec<_>, Vec<_>) = store
@@ -356,7 +356,7 @@ async fn try_refit(
             }
         }
     }
-    Ok(Ok(RefittedTables {
+    Ok(Ok(TablesReadyForResync {
         names,
         head: pipeline.source.head().await?.tail(),
         tables: fitting,
@@ -365,7 +365,7 @@ async fn try_refit(
     }))
 }
 
-impl RefittedTables {
+impl TablesReadyForResync {
     /// Writes the differences of the tables.
     ///
     /// # Errors
@@ -390,9 +390,9 @@ impl RefittedTables {
 
     /// Records that the tables are consistent, and forgets those that are gone. Returns the dispatch's number.
     pub(crate) fn record(&self, claimed: &mut ClaimedLanes<'_>) -> Result<u64> {
-        let is_outdated = |entry: &CheckpointEntry<'_>| match entry {
-            CheckpointEntry::Stale(name) => self.names.contains(*name),
-            CheckpointEntry::Table(id) => !id.is_empty() && !self.others.names(&entry.id()),
+        let is_outdated = |entry: &CheckpointMarker<'_>| match entry {
+            CheckpointMarker::Stale(name) => self.names.contains(*name),
+            CheckpointMarker::Table(id) => !id.is_empty() && !self.others.names(&entry.id()),
             _ => false,
         };
         let entries = claimed
@@ -402,7 +402,7 @@ impl RefittedTables {
             .map(|(entry, _)| entry);
         let forget: Vec<_> = entries
             .filter(is_outdated)
-            .map(CheckpointEntry::id)
+            .map(CheckpointMarker::id)
             .collect();
         let upto: Vec<_> = self
             .entries

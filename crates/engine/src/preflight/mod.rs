@@ -17,7 +17,7 @@ pub(crate) use self::source_identity::{
 use crate::admission::WriteRefusal;
 use crate::gauges;
 use crate::pipeline::EnginePipeline;
-use crate::preflight::seeded_destination::SampleComparison;
+use crate::preflight::seeded_destination::RowSampleComparison;
 use crate::session_plan::SessionPlan;
 
 /// What a refusal says was attempted.
@@ -107,11 +107,11 @@ pub(crate) async fn is_seeded(pipeline: &EnginePipeline) -> Result<bool> {
 /// Compares a sample of both sides, if the first copy starts from existing data. Fails if the destination does not hold
 /// an older state of the source. Call this before the claim. After the claim, the data would count as the pipeline's
 /// own.
-pub(crate) async fn compare_seed(pipeline: &EnginePipeline) -> Result<Option<SampleComparison>> {
+pub(crate) async fn compare_seed(pipeline: &EnginePipeline) -> Result<Option<RowSampleComparison>> {
     if !is_seeded(pipeline).await? {
         return Ok(None);
     }
-    let sample = SampleComparison::of(pipeline).await?;
+    let sample = RowSampleComparison::of(pipeline).await?;
     let refused = sample
         .fact()
         .map_or(Ok(()), |fact| pipeline.admit(OPEN, fact));

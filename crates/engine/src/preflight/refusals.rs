@@ -8,7 +8,7 @@ use driftless_core::model::{CheckFinding, Checkpoint, LaneClaim, PipelineRecord}
 use crate::admission::WriteRefusal;
 use crate::pipeline::EnginePipeline;
 use crate::preflight;
-use crate::preflight::seeded_destination::SampleComparison;
+use crate::preflight::seeded_destination::RowSampleComparison;
 use crate::session_plan::{self, SessionPlan};
 
 /// The reasons for which a session would refuse to run, grouped by side.
@@ -45,7 +45,7 @@ pub async fn refusals(
             ok_or_record(&mut found.sink, preflight::is_seeded(pipeline).await).unwrap_or_default();
         if let (true, None, Ok(Some(sample))) =
             (*resync, record, preflight::compare_seed(pipeline).await)
-            && sample != SampleComparison::default()
+            && sample != RowSampleComparison::default()
         {
             found.sink.push(CheckFinding::note(sample.to_string()));
         }

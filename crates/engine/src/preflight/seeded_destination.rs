@@ -21,7 +21,7 @@ const ROWS: usize = 10_000;
 
 /// How a sample of the destination's rows compares with the source.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct SampleComparison {
+pub(crate) struct RowSampleComparison {
     /// Rows that were compared.
     rows: usize,
     /// Rows that the source has with the same contents.
@@ -32,7 +32,7 @@ pub(crate) struct SampleComparison {
     expired: usize,
 }
 
-impl SampleComparison {
+impl RowSampleComparison {
     /// Compares a sample of the destination's rows with the source.
     pub(crate) async fn of(pipeline: &EnginePipeline) -> Result<Self> {
         let source = pipeline.source_store.as_ref();
@@ -76,7 +76,7 @@ impl SampleComparison {
     }
 }
 
-impl std::fmt::Display for SampleComparison {
+impl std::fmt::Display for RowSampleComparison {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let Self {
             rows,
@@ -105,10 +105,10 @@ mod tests {
     #[test]
     fn copy_with_under_one_percent_equal_rows_is_refused() {
         let refused = |rows, same| {
-            SampleComparison {
+            RowSampleComparison {
                 rows,
                 same,
-                ..SampleComparison::default()
+                ..RowSampleComparison::default()
             }
             .fact()
             .is_some()

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use driftless_core::error::Result;
 use driftless_core::model::{
-    ChangeBatch, CheckpointEntry, PartitionId, PipelineRecord, Position, SourceTable,
+    ChangeBatch, CheckpointMarker, PartitionId, PipelineRecord, Position, SourceTable,
 };
 use driftless_core::page_reader::PageReader;
 use driftless_core::store::RowStore;
@@ -298,7 +298,7 @@ pub(crate) async fn source_entries(
     let lineage = source
         .lineage()
         .await?
-        .map(|text| CheckpointEntry::Lineage(&text).id());
+        .map(|text| CheckpointMarker::Lineage(&text).id());
     Ok(identity
         .into_iter()
         .chain(lineage)

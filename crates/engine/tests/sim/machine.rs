@@ -20,7 +20,7 @@ use driftless_core::model::UnixMicros;
 use driftless_core::source::BoxedFuture;
 use driftless_engine::clock::Clock;
 use driftless_engine::lane::executor::LaneExecutor;
-use driftless_engine::lane::runner::{LaneRunner, RunnerStepResult};
+use driftless_engine::lane::runner::{LaneRunner, LaneStepResult};
 
 use crate::rng::Rng;
 
@@ -315,8 +315,8 @@ async fn run_lane(mut runner: LaneRunner, clock: VirtualClock) -> Result<()> {
             return runner.drain().await;
         }
         let mut alarm = match runner.turn().await? {
-            RunnerStepResult::Worked => clock.sleep(Duration::ZERO),
-            RunnerStepResult::Idle(until) => clock.sleep(
+            LaneStepResult::Worked => clock.sleep(Duration::ZERO),
+            LaneStepResult::Idle(until) => clock.sleep(
                 until
                     .saturating_sub(clock.now())
                     .max(Duration::from_millis(1)),

@@ -9,7 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use driftless_core::model::{
-    Checkpoint, CheckpointEntry, PartitionId, PipelineId, Position, WalkId,
+    Checkpoint, CheckpointMarker, FullScanId, PartitionId, PipelineId, Position,
 };
 use driftless_core::sink::Sink;
 use driftless_engine::lane::router::LaneRouter;
@@ -363,7 +363,7 @@ impl ReplicationOracle {
             lane.consistent = match moves {
                 true => lane
                     .checkpoint
-                    .names(&CheckpointEntry::Settled(lane.generation).id()),
+                    .names(&CheckpointMarker::Settled(lane.generation).id()),
                 // If the source stops listing a partition before the lane has read its end, that is a gap. The engine
                 // may not have noticed it yet.
                 false => lane.passed.covers(settling) && is_open_to(&lane.checkpoint, &head),
@@ -374,7 +374,9 @@ impl ReplicationOracle {
     /// Checks P2, P3 and P4 for the keys of a lane.
     fn judge(&mut self, number: usize) -> Result<(), String> {
         let lane = &self.lanes[number];
-        let resyncs = lane.checkpoint.names(&WalkId::Sweep(lane.generation).id());
+        let resyncs = lane
+            .checkpoint
+            .names(&FullScanId::Sweep(lane.generation).id());
         self.consistent_looks += u64::from(lane.consistent);
         let mirror = &self.mirror;
         let seen = &mut self.seen;

@@ -7,9 +7,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use driftless_core::damage_policy::RawPolicy;
+use driftless_core::damage_policy::RawDamagePolicy;
 use driftless_core::error::{ErrorKind, Result as Outcome};
-use driftless_core::model::{Checkpoint, ConsentScope, OwnerId, PipelineId, PipelineScope};
+use driftless_core::model::{
+    Checkpoint, ConsentScope, OwnerId, PipelineId, StoredPipelineSettings,
+};
 use driftless_core::sink::CommitLimits;
 use driftless_core::timing::TimingSettings;
 use driftless_engine::admission::Overrides;
@@ -17,7 +19,7 @@ use driftless_engine::diff::comparison_counts::ComparisonCounts;
 use driftless_engine::pipeline::{EnginePipeline, EngineSettings, RepairRequest};
 use driftless_engine::replication_mode::ReplicationMode;
 use driftless_engine::session_plan;
-use driftless_engine::status::{EngineStatus, PipelinePhase, StatusHandle};
+use driftless_engine::status::{EngineStatus, EngineStatusHandle, PipelinePhase};
 use driftless_testkit::memory::{
     MemoryDatabase, MemoryDatabaseDump, MemoryRowBody, MemorySink, SinkBackup, converter,
 };
@@ -122,7 +124,7 @@ impl RunParameters {
 struct SimProcess {
     pid: Pid,
     owner: &'static str,
-    status: StatusHandle,
+    status: EngineStatusHandle,
     stop: CancellationToken,
     repairs: mpsc::Sender<RepairRequest>,
     exit: Arc<Mutex<Option<Outcome<()>>>>,
@@ -486,7 +488,7 @@ impl SimRun {
         let pid = self.next_pid;
         self.next_pid += 1;
         self.say(|_| format!("process {pid} starts as {owner:?}, takeover {takeover}"));
-        let scope = PipelineScope {
+        let scope = StoredPipelineSettings {
             layout: "memory".into(),
             extent: EXTENT.into(),
             lanes: self.shape.lanes,
@@ -494,7 +496,7 @@ impl SimRun {
         };
         let stop = CancellationToken::new();
         let (repairs, mut requests) = mpsc::channel(1);
-        let status = StatusHandle::new(self.id.as_str());
+        let status = EngineStatusHandle::new(self.id.as_str());
         let mut pipeline = EnginePipeline {
             settings: EngineSettings {
                 id: self.id.clone(),
@@ -519,7 +521,7 @@ impl SimRun {
             sink: Arc::new(self.sink.clone()),
             sink_store: Arc::from(self.sink.store()),
             converter: Arc::from(converter()),
-            damage_policy: Arc::new(RawPolicy(Arc::from(converter()))),
+            damage_policy: Arc::new(RawDamagePolicy(Arc::from(converter()))),
             guard: None,
             demotion: None,
             append_only: None,

@@ -7,20 +7,20 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use driftless_core::control_record::{ControlRecord, ControlStore};
+use driftless_core::control_record::{ControlRecord, ControlRecordStore};
 use driftless_core::damage_policy::DamagePolicy;
 use driftless_core::error::{Error, ErrorKind, Result};
 use driftless_core::live_cluster_guard::{CheckpointEdit, LiveClusterGuard};
 use driftless_core::model::{
     BrakeHold, ChangeBatch, Checkpoint, ConsentScope, DamageAcceptance, DetectedDamage,
-    HeldBacklog, PipelineId, PipelineRecord, RowChange, versioned_document,
+    HeldDamageBacklog, PipelineId, PipelineRecord, RowChange, versioned_document,
 };
 use driftless_core::sink::Sink;
 use driftless_core::source::BoxedFuture;
-use driftless_engine::brake::BrakeThreshold;
+use driftless_engine::brake::DeletionThreshold;
 use driftless_engine::clock::Clock;
 use driftless_engine::pipeline::EnginePipeline;
-use driftless_engine::status::StatusHandle;
+use driftless_engine::status::EngineStatusHandle;
 use driftless_testkit::memory::{
     AppliedCommit, CallOutcome, FaultPlan, FaultPoint, MemoryDatabase, MemorySink, TransactionWrite,
 };
@@ -119,7 +119,7 @@ impl SimSafeguards {
             status: pipeline.status.clone(),
             clock: Arc::clone(&pipeline.clock),
         });
-        pipeline.settings.brake = Some(BrakeThreshold {
+        pipeline.settings.brake = Some(DeletionThreshold {
             percent: 0,
             min_items: 1,
         });
@@ -216,7 +216,7 @@ impl SimSafeguards {
                 agreed.extend(rows);
             }
         }
-        let backlog = HeldBacklog {
+        let backlog = HeldDamageBacklog {
             removals: Some(damages.clone()),
             damages,
             through: self.world.newest(),
@@ -320,7 +320,7 @@ impl SimSafeguards {
 }
 
 /// The record itself, as the operator reaches it: without faults.
-impl ControlStore for SimSafeguards {
+impl ControlRecordStore for SimSafeguards {
     fn load(&self) -> BoxedFuture<'_, Option<String>> {
         Box::pin(async { Ok(self.state().text.clone()) })
     }
@@ -342,7 +342,7 @@ impl ControlStore for SimSafeguards {
 /// The control record and the guard, as one process has them.
 struct ProcessClient {
     shared: SimSafeguards,
-    status: StatusHandle,
+    status: EngineStatusHandle,
     clock: Arc<dyn Clock>,
 }
 
@@ -373,7 +373,7 @@ impl ProcessClient {
     }
 }
 
-impl ControlStore for ProcessClient {
+impl ControlRecordStore for ProcessClient {
     fn load(&self) -> BoxedFuture<'_, Option<String>> {
         Box::pin(self.send(FaultPoint::Inspect, self.shared.load()))
     }

@@ -66,14 +66,14 @@ impl LeaseCache {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct CachedLeaseExpiry {
-    ends: LeaseEnd,
+    ends: LeaseExpiry,
     /// The time at which the cached answer becomes invalid.
     stale: Instant,
 }
 
 /// When a lease ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum LeaseEnd {
+pub(crate) enum LeaseExpiry {
     /// The time at which the lease ends unless it is renewed, and the lease's full TTL in seconds.
     At(UnixMicros, u32),
     /// The lease does not exist, or it has ended and etcd is about to delete its keys.
@@ -82,9 +82,9 @@ pub(crate) enum LeaseEnd {
 
 /// etcd's answer about one lease.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct LeaseInfo {
+pub(crate) struct LeaseTtlResponse {
     /// When the lease ends.
-    pub ends: LeaseEnd,
+    pub ends: LeaseExpiry,
     /// The stored keys under the lease, if they were requested.
     pub keys: Vec<Vec<u8>>,
 }
@@ -118,7 +118,7 @@ impl LeaseExpiryReader {
         &self,
         leases: &BTreeSet<i64>,
         limit: Duration,
-    ) -> Result<HashMap<i64, LeaseEnd>> {
+    ) -> Result<HashMap<i64, LeaseExpiry>> {
         let should_retry = |ends: &Result<_>| {
             ends.as_ref()
                 .is_err_and(|error| error.kind() == ErrorKind::Transient)
@@ -130,7 +130,7 @@ impl LeaseExpiryReader {
     }
 
     /// Returns when each of these leases ends. Asks the cluster only if there is no valid cached answer.
-    pub(crate) async fn ends(&self, leases: &BTreeSet<i64>) -> Result<HashMap<i64, LeaseEnd>> {
+    pub(crate) async fn ends(&self, leases: &BTreeSet<i64>) -> Result<HashMap<i64, LeaseExpiry>> {
         let mut answers = HashMap::with_capacity(leases.len());
         let mut open = Vec::new();
         {
@@ -154,7 +154,7 @@ impl LeaseExpiryReader {
     }
 
     /// Asks when one lease ends, and caches the answer. `keys`: also asks which stored keys are under the lease.
-    pub(crate) async fn ask(&self, lease: i64, keys: bool) -> Result<(i64, LeaseInfo)> {
+    pub(crate) async fn ask(&self, lease: i64, keys: bool) -> Result<(i64, LeaseTtlResponse)> {
         let cache = self.0.cache();
         let wait = cache.limiter.lock().next(Instant::now());
         tokio::time::sleep_until(wait).await;
@@ -172,9 +172,9 @@ impl LeaseExpiryReader {
         let left = left(answer.ttl(), answer.granted_ttl());
         let granted = u32::try_from(answer.granted_ttl()).unwrap_or(u32::MAX);
         let ends = if left < 0 {
-            LeaseEnd::Gone
+            LeaseExpiry::Gone
         } else {
-            LeaseEnd::At(end(wall_clock(), left), granted)
+            LeaseExpiry::At(end(wall_clock(), left), granted)
         };
         let mut known = cache.known.lock();
         let ends = stable_end(known.get(&lease).map(|known| known.ends), ends);
@@ -194,7 +194,7 @@ impl LeaseExpiryReader {
         );
         Ok((
             lease,
-            LeaseInfo {
+            LeaseTtlResponse {
                 ends,
                 keys: std::mem::take(&mut answer.0.keys),
             },
@@ -224,14 +224,14 @@ pub(crate) fn imminent_end() -> UnixMicros {
 
 /// Chooses between the cached end of a lease (`known`) and the end that etcd has just reported (`asked`). Keeps the
 /// cached end if the two differ only by rounding and latency.
-fn stable_end(known: Option<LeaseEnd>, asked: LeaseEnd) -> LeaseEnd {
+fn stable_end(known: Option<LeaseExpiry>, asked: LeaseExpiry) -> LeaseExpiry {
     match (known, asked) {
         // The cached end may be one second earlier than the new end, because `end` adds a second. If the cached end is
         // more than three seconds later, it is wrong: its response was slow, or came from a new leader.
-        (Some(LeaseEnd::At(known, _)), LeaseEnd::At(asked, granted))
+        (Some(LeaseExpiry::At(known, _)), LeaseExpiry::At(asked, granted))
             if (known - 3 * SECOND..=known + SECOND).contains(&asked) =>
         {
-            LeaseEnd::At(known, granted)
+            LeaseExpiry::At(known, granted)
         }
         _ => asked,
     }
@@ -307,14 +307,17 @@ mod tests {
 
     #[test]
     fn reported_lease_end_changes_only_after_a_renewal() {
-        let at = |seconds: i64| LeaseEnd::At(T + seconds * SECOND, 10);
+        let at = |seconds: i64| LeaseExpiry::At(T + seconds * SECOND, 10);
         assert_eq!(stable_end(None, at(10)), at(10));
         assert_eq!(stable_end(Some(at(10)), at(11)), at(10));
         assert_eq!(stable_end(Some(at(10)), at(7)), at(10));
         assert_eq!(stable_end(Some(at(10)), at(6)), at(6));
         assert_eq!(stable_end(Some(at(10)), at(12)), at(12));
-        assert_eq!(stable_end(Some(at(10)), LeaseEnd::Gone), LeaseEnd::Gone);
-        assert_eq!(stable_end(Some(LeaseEnd::Gone), at(10)), at(10));
+        assert_eq!(
+            stable_end(Some(at(10)), LeaseExpiry::Gone),
+            LeaseExpiry::Gone
+        );
+        assert_eq!(stable_end(Some(LeaseExpiry::Gone), at(10)), at(10));
         // The reported end is never early, however often the lease is renewed by a little, and however slow the answers
         // are.
         let mut told = None;
@@ -323,8 +326,8 @@ mod tests {
             let granted = 10 * SECOND;
             let truth = now + granted;
             let asked = end(now, (truth - now) / SECOND);
-            let now_told = stable_end(told, LeaseEnd::At(asked, 10));
-            let LeaseEnd::At(instant, _) = now_told else {
+            let now_told = stable_end(told, LeaseExpiry::At(asked, 10));
+            let LeaseExpiry::At(instant, _) = now_told else {
                 panic!("the lease exists")
             };
             assert!(instant >= truth, "step {step}: {}", instant - truth);

@@ -34,7 +34,7 @@ pub(crate) const MAX_ANSWER: usize = 32 << 20;
 /// If all reachable peers belong to a different cluster for this long, driftless assumes that the original cluster was
 /// replaced. Until then, the original may just be down.
 const REPLACED_AFTER: Duration = Duration::from_secs(60);
-/// LIMIT: how long a connection is a [`RecentConnection`].
+/// LIMIT: how long a connection is a [`RecentEtcdConnection`].
 const RECENT: Duration = Duration::from_secs(30);
 
 /// The result of a call of the client library.
@@ -46,39 +46,40 @@ pub struct EtcdCluster(Arc<EtcdClusterInner>);
 
 struct EtcdClusterInner {
     options: EtcdOptions,
-    state: Mutex<ConnectionState>,
+    state: Mutex<EtcdConnectionState>,
     leases: LeaseCache,
-    recent: RecentConnection,
+    recent: RecentEtcdConnection,
 }
 
 /// The newest connection of one configured side. A command opens a side many times, and each login takes five round
 /// trips. Clones share it.
 #[derive(Clone, Default)]
-pub struct RecentConnection(Arc<Mutex<Option<CachedConnection>>>);
+pub struct RecentEtcdConnection(Arc<Mutex<Option<CachedEtcdConnection>>>);
 
-struct CachedConnection {
+struct CachedEtcdConnection {
     at: Instant,
     options: EtcdOptions,
     /// The index of the peer.
     index: usize,
-    live: MemberConnection,
+    live: EtcdMemberConnection,
 }
 
-impl RecentConnection {
+impl RecentEtcdConnection {
     pub(crate) fn close(&self) {
         *self.0.lock() = None;
     }
 }
 
-impl std::fmt::Debug for RecentConnection {
+impl std::fmt::Debug for RecentEtcdConnection {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("RecentConnection").finish_non_exhaustive()
+        f.debug_struct("RecentEtcdConnection")
+            .finish_non_exhaustive()
     }
 }
 
 #[derive(Default)]
-struct ConnectionState {
-    live: Option<MemberConnection>,
+struct EtcdConnectionState {
+    live: Option<EtcdMemberConnection>,
     /// The index of the peer to try first.
     next: usize,
     /// The id of the cluster that answered first. Every later peer must belong to that cluster.
@@ -91,7 +92,7 @@ struct ConnectionState {
 
 /// A connection to one member.
 #[derive(Clone)]
-pub struct MemberConnection {
+pub struct EtcdMemberConnection {
     /// The client for all requests except those on keys.
     pub client: Client,
     /// The client for requests on keys. It accepts answers of up to [`MAX_ANSWER`].
@@ -105,13 +106,13 @@ pub struct MemberConnection {
     /// Whether driftless logged in. A cluster without users needs no login.
     pub logged_in: bool,
     /// The member's status; `None` if only the role `root` may read it.
-    pub health: Option<MemberStatus>,
+    pub health: Option<EtcdMemberStatus>,
     number: u64,
 }
 
 /// A member's status.
 #[derive(Clone, Debug)]
-pub struct MemberStatus {
+pub struct EtcdMemberStatus {
     /// The size of the member's database in bytes.
     pub size: i64,
     /// The quota of that database in bytes; 0 if the member does not report it.
@@ -121,15 +122,15 @@ pub struct MemberStatus {
 }
 
 /// What a member has reported right after driftless connected to it.
-struct MemberGreeting {
+struct EtcdMemberHandshake {
     cluster: Option<u64>,
     version: EtcdVersion,
     /// Whether the member knows a leader and is not a learner.
     ready: bool,
-    health: Option<MemberStatus>,
+    health: Option<EtcdMemberStatus>,
 }
 
-impl MemberConnection {
+impl EtcdMemberConnection {
     /// Returns `attempt` with the address of this member, for an error message.
     pub fn at(&self, attempt: &str) -> String {
         format!("{attempt} (etcd at {})", self.peer)
@@ -155,11 +156,11 @@ impl MemberConnection {
 impl EtcdCluster {
     /// Creates a cluster from its options. Reads the files that they name, but connects to nothing.
     pub fn new(options: &EtcdOptions) -> Result<Self> {
-        Self::sharing(options, RecentConnection::default())
+        Self::sharing(options, RecentEtcdConnection::default())
     }
 
     /// The same, but begins with the `recent` connection to the same peers, if there is one.
-    pub(crate) fn sharing(options: &EtcdOptions, recent: RecentConnection) -> Result<Self> {
+    pub(crate) fn sharing(options: &EtcdOptions, recent: RecentEtcdConnection) -> Result<Self> {
         if options.peers.is_empty() {
             return Err(Error::config("cannot connect to etcd: `peers` is empty"));
         }
@@ -185,12 +186,12 @@ impl EtcdCluster {
     }
 
     /// Returns the open connection. If there is none, connects to the next peer that answers.
-    pub async fn live(&self) -> Result<MemberConnection> {
+    pub async fn live(&self) -> Result<EtcdMemberConnection> {
         // Never hold this lock across an await: if the runtime stops polling one caller there, all others would wait.
         let (next, cluster) = {
             let mut state = self.state();
             if state.made == 0
-                && let Some(CachedConnection {
+                && let Some(CachedEtcdConnection {
                     at,
                     options,
                     index,
@@ -243,7 +244,7 @@ impl EtcdCluster {
                     live.number = state.made;
                     state.next = index;
                     state.cluster = Some(live.cluster);
-                    *self.0.recent.0.lock() = Some(CachedConnection {
+                    *self.0.recent.0.lock() = Some(CachedEtcdConnection {
                         at: Instant::now(),
                         options: self.options().clone(),
                         index,
@@ -286,12 +287,12 @@ impl EtcdCluster {
         replaced
     }
 
-    fn state(&self) -> MutexGuard<'_, ConnectionState> {
+    fn state(&self) -> MutexGuard<'_, EtcdConnectionState> {
         self.0.state.lock()
     }
 
     /// Drops a connection, so that the next request goes to another peer.
-    pub fn forget(&self, live: &MemberConnection) {
+    pub fn forget(&self, live: &EtcdMemberConnection) {
         let mut state = self.state();
         if state
             .live
@@ -308,7 +309,7 @@ impl EtcdCluster {
     pub async fn ask<T, F>(
         &self,
         attempt: &str,
-        request: impl Fn(MemberConnection) -> F,
+        request: impl Fn(EtcdMemberConnection) -> F,
     ) -> Result<T>
     where
         F: Future<Output = EtcdResult<T>>,
@@ -351,7 +352,7 @@ impl EtcdCluster {
     pub(crate) async fn try_ask<T, F>(
         &self,
         attempt: &str,
-        request: impl Fn(MemberConnection) -> F,
+        request: impl Fn(EtcdMemberConnection) -> F,
     ) -> Result<EtcdResult<T>>
     where
         F: Future<Output = EtcdResult<T>>,
@@ -374,7 +375,7 @@ impl EtcdCluster {
     pub async fn once<T, F>(
         &self,
         attempt: &str,
-        request: impl FnOnce(MemberConnection) -> F,
+        request: impl FnOnce(EtcdMemberConnection) -> F,
     ) -> Result<EtcdResult<T>>
     where
         F: Future<Output = EtcdResult<T>>,
@@ -389,7 +390,7 @@ impl EtcdCluster {
     fn triage<T>(
         &self,
         attempt: &str,
-        live: &MemberConnection,
+        live: &EtcdMemberConnection,
         answer: Result<EtcdResult<T>, Elapsed>,
     ) -> Result<EtcdResult<T>> {
         let failed = match answer {
@@ -419,7 +420,7 @@ impl EtcdCluster {
         &self,
         endpoint: &Endpoint,
         user: Option<&(String, String)>,
-    ) -> Result<MemberConnection> {
+    ) -> Result<EtcdMemberConnection> {
         let peer = endpoint
             .uri()
             .authority()
@@ -488,7 +489,7 @@ impl EtcdCluster {
             || Error::corrupt(format!("cannot {attempt}: the response has no cluster id"));
         let cluster = member.cluster.ok_or_else(unnamed)?;
         let kv = client.kv_client().max_decoding_message_size(MAX_ANSWER);
-        Ok(MemberConnection {
+        Ok(EtcdMemberConnection {
             client,
             kv,
             peer,
@@ -502,7 +503,7 @@ impl EtcdCluster {
 
     /// Asks a member for its status. If only the role `root` may read the status, reads a key instead. That read fails
     /// if the member is a learner or has no leader.
-    async fn member(&self, client: &mut Client) -> Result<MemberGreeting, ClientError> {
+    async fn member(&self, client: &mut Client) -> Result<EtcdMemberHandshake, ClientError> {
         let status = match client.status().await {
             Err(error) if cause(&error) == EtcdErrorCause::Denied => {
                 let key =
@@ -512,7 +513,7 @@ impl EtcdCluster {
                     .get(key, Some(GetOptions::new().with_keys_only()))
                     .await?;
                 let cluster = read.header().map(ResponseHeader::cluster_id);
-                return Ok(MemberGreeting {
+                return Ok(EtcdMemberHandshake {
                     cluster,
                     version: STATUS_ROOT_ONLY,
                     ready: true,
@@ -521,11 +522,11 @@ impl EtcdCluster {
             }
             status => status?,
         };
-        Ok(MemberGreeting {
+        Ok(EtcdMemberHandshake {
             cluster: status.header().map(ResponseHeader::cluster_id),
             version: EtcdVersion::parse(status.version()).unwrap_or_default(),
             ready: status.leader() != 0 && !status.is_learner(),
-            health: Some(MemberStatus {
+            health: Some(EtcdMemberStatus {
                 size: status.db_size(),
                 quota: status.db_size_quota(),
                 problems: status.errors().to_vec(),
@@ -549,9 +550,9 @@ fn choose_error(one: Error, other: Error, answered: bool) -> Error {
 /// cluster, because a new cluster may have taken over that peer's address.
 fn same_cluster(
     cluster: Option<u64>,
-    live: MemberConnection,
+    live: EtcdMemberConnection,
     peers: usize,
-) -> Result<MemberConnection> {
+) -> Result<EtcdMemberConnection> {
     match cluster {
         Some(known) if known != live.cluster && peers > 1 => Err(Error::refused(format!(
             "cannot connect to etcd: `peers` names members of two clusters ({known:016x} and {:016x}); list only one \

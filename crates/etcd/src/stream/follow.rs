@@ -12,12 +12,12 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use driftless_core::background_stream::TaskTail;
+use driftless_core::background_stream::BackgroundChangeStream;
 use driftless_core::backoff::RetryBackoff;
 use driftless_core::batch_pool::BatchPool;
 use driftless_core::error::{Error, ErrorKind, Result};
 use driftless_core::model::{
-    ChangeBatch, ChangeOp, PartitionId, Position, PositionStepping, SourceTable, UnixMicros,
+    ChangeBatch, ChangeOp, PartitionId, Position, PositionDerivation, SourceTable, UnixMicros,
 };
 use driftless_core::source::BoxedFuture;
 use driftless_core::telemetry::names;
@@ -28,17 +28,17 @@ use metrics::gauge;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep_until, timeout};
 
-use super::lease_refresh::{LeaseRefresher, RefreshedRows};
+use super::lease_refresh::{LeaseRefreshedRows, LeaseRefresher};
 use super::read_ahead::{ReadAheadEvent, ReadAheadWatches};
 use super::revision_assembler::WatchUpdate;
-use super::shared_state::WatchState;
+use super::shared_state::SharedWatchState;
 use super::tail::reopen;
 use super::watch_connection::{WatchConnection, compacted, refused};
 use super::watch_health::{WatchAction, WatchHealth};
 use super::{ATTEMPT, poll};
-use crate::connect::lease::LeaseEnd;
+use crate::connect::lease::LeaseExpiry;
 use crate::position;
-use crate::read_rows::KeyReader;
+use crate::read_rows::EtcdRowReader;
 
 /// How often overdue leases are counted.
 const COUNT_EVERY: Duration = Duration::from_secs(1);
@@ -51,9 +51,9 @@ const PUT: i32 = 0;
 const DELETE: i32 = 1;
 
 /// Follows one cluster, starting at a given position.
-pub(super) struct WatchFollower {
-    reader: KeyReader,
-    shared: Arc<WatchState>,
+pub(super) struct EtcdWatchFollower {
+    reader: EtcdRowReader,
+    shared: Arc<SharedWatchState>,
     tail: u64,
     pool: BatchPool,
     out: mpsc::Sender<Result<ChangeBatch>>,
@@ -81,18 +81,18 @@ pub(super) struct WatchFollower {
     stalled: bool,
 }
 
-impl WatchFollower {
+impl EtcdWatchFollower {
     /// Starts the task that reads `link`, a watch that begins after the position `from`. `newest`: the cluster's newest
     /// revision. `partial`: the destination already has a part of the next transaction.
     pub(super) fn start(
-        reader: &KeyReader,
-        shared: &Arc<WatchState>,
+        reader: &EtcdRowReader,
+        shared: &Arc<SharedWatchState>,
         pool: &BatchPool,
         link: WatchConnection,
         from: Position,
         newest: i64,
         partial: bool,
-    ) -> TaskTail {
+    ) -> BackgroundChangeStream {
         let tail = shared.begin(newest);
         let now = Instant::now();
         let cursor = link.assembler.cursor();
@@ -128,7 +128,7 @@ impl WatchFollower {
             stalled: false,
         };
         let at_end = Arc::clone(shared);
-        TaskTail::start(|out| follower(out).run(), move || at_end.end(tail))
+        BackgroundChangeStream::start(|out| follower(out).run(), move || at_end.end(tail))
     }
 
     /// Follows the cluster until the consumer is gone, or until an error, which it sends to the consumer.
@@ -387,7 +387,7 @@ impl WatchFollower {
             if self.reader.keys.key(&kv.key).is_some() {
                 // The lease has ended, so etcd has deleted the key, and the stream will deliver that later. So deliver
                 // a delete instead of this put. If a new leader has restarted the lease, the task reads the key again.
-                let ended = revision < newest && ends.get(&kv.lease) == Some(&LeaseEnd::Gone);
+                let ended = revision < newest && ends.get(&kv.lease) == Some(&LeaseExpiry::Gone);
                 unreadable += self
                     .event(if ended { DELETE } else { event.r#type }, kv, &ends, at)
                     .await?;
@@ -417,7 +417,7 @@ impl WatchFollower {
         &mut self,
         kind: i32,
         kv: &PbKeyValue,
-        ends: &HashMap<i64, LeaseEnd>,
+        ends: &HashMap<i64, LeaseExpiry>,
         at: UnixMicros,
     ) -> Result<u64> {
         self.refresh.touch(&kv.key, kv.mod_revision);
@@ -446,7 +446,7 @@ impl WatchFollower {
 
     /// Adds rows of renewed leases at the stream's present position. Each row gets its own mark (resume position), so
     /// that it does not count as part of the next transaction.
-    async fn push_renewed(&mut self, found: RefreshedRows) -> Result<()> {
+    async fn push_renewed(&mut self, found: LeaseRefreshedRows) -> Result<()> {
         let at = wall_clock();
         let revision = self.link.assembler.cursor();
         for row in &found.rows {
@@ -479,7 +479,7 @@ impl WatchFollower {
             batch.begin(
                 &self.partition,
                 self.base.clone(),
-                PositionStepping::Ordinal,
+                PositionDerivation::Ordinal,
             );
             self.batch = Some(batch);
         }

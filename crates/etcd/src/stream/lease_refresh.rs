@@ -16,10 +16,10 @@ use etcd_client::proto::PbKeyValue;
 use futures_util::future::join_all;
 use tokio::time::Instant;
 
-use super::lease_schedule::LeaseSchedule;
+use super::lease_schedule::LeasePollSchedule;
 use super::poll;
-use crate::connect::lease::{LeaseEnd, LeaseInfo};
-use crate::read_rows::KeyReader;
+use crate::connect::lease::{LeaseExpiry, LeaseTtlResponse};
+use crate::read_rows::EtcdRowReader;
 
 /// LIMIT: the most leases that one read polls. The setting `lease_budget` limits the rate of these requests.
 const AT_ONCE: usize = 16;
@@ -40,19 +40,19 @@ enum LeaseRefreshJob {
     /// that has a lease.
     Walk(Vec<u8>, Option<BTreeSet<i64>>),
     /// Read these stored keys. The map holds the end of each of their leases.
-    Keys(HashMap<i64, LeaseEnd>, Vec<Vec<u8>>),
+    Keys(HashMap<i64, LeaseExpiry>, Vec<Vec<u8>>),
 }
 
 /// The result of a read.
-pub(super) enum ReadResult {
+pub(super) enum LeaseRefreshResult {
     /// For each polled lease: its id, whether the request also asked for its keys, and etcd's answer.
-    Asked(Vec<(i64, bool, Result<LeaseInfo>)>),
+    Asked(Vec<(i64, bool, Result<LeaseTtlResponse>)>),
     /// Rows with the ends of their leases, and what is left of the job.
-    Rows(RefreshedRows, UnreadKeys),
+    Rows(LeaseRefreshedRows, PendingRefreshKeys),
 }
 
 /// What is left to read of a job.
-pub(super) enum UnreadKeys {
+pub(super) enum PendingRefreshKeys {
     Nothing,
     /// The walk continues at this stored key.
     From(Vec<u8>),
@@ -61,9 +61,9 @@ pub(super) enum UnreadKeys {
 }
 
 /// Rows, and the ends of their leases.
-pub(super) struct RefreshedRows {
+pub(super) struct LeaseRefreshedRows {
     pub(super) rows: Vec<PbKeyValue>,
-    pub(super) ends: HashMap<i64, LeaseEnd>,
+    pub(super) ends: HashMap<i64, LeaseExpiry>,
 }
 
 /// The steps of catching up on leases that became overdue while a slow consumer blocked the task.
@@ -77,10 +77,10 @@ enum LeaseCatchUpStep {
 
 /// Keeps the leases of one stream up to date.
 pub(super) struct LeaseRefresher {
-    reader: KeyReader,
-    pub(super) due: LeaseSchedule,
+    reader: EtcdRowReader,
+    pub(super) due: LeasePollSchedule,
     jobs: VecDeque<LeaseRefreshJob>,
-    reading: Option<BoxedFuture<'static, ReadResult>>,
+    reading: Option<BoxedFuture<'static, LeaseRefreshResult>>,
     /// No read begins before this time, because the cluster did not answer the last one.
     paused_until: Option<Instant>,
     /// The keys that the stream delivered during the running read, with their revisions; `None` above [`TOUCHED_MAX`].
@@ -102,11 +102,11 @@ pub(super) struct LeaseRefresher {
 impl LeaseRefresher {
     /// Creates the state for a new stream, which first reads all keys that have a lease. If the checkpoint lies inside
     /// a transaction, `partial` is the revision before that transaction.
-    pub(super) fn new(reader: &KeyReader, partial: Option<i64>) -> Self {
+    pub(super) fn new(reader: &EtcdRowReader, partial: Option<i64>) -> Self {
         let walk = LeaseRefreshJob::Walk(reader.keys.first(b""), None);
         Self {
             reader: reader.clone(),
-            due: LeaseSchedule::default(),
+            due: LeasePollSchedule::default(),
             jobs: VecDeque::from([walk]),
             reading: None,
             paused_until: None,
@@ -212,9 +212,9 @@ impl LeaseRefresher {
                     let mut rows = reader.rows(&now).await?;
                     // Leave out a key that has another lease by now: the stream delivers that change.
                     rows.retain(|row| ends.contains_key(&row.lease));
-                    Ok(ReadResult::Rows(
-                        RefreshedRows { rows, ends },
-                        UnreadKeys::AfterKeys(count),
+                    Ok(LeaseRefreshResult::Rows(
+                        LeaseRefreshedRows { rows, ends },
+                        PendingRefreshKeys::AfterKeys(count),
                     ))
                 }))
             }
@@ -222,7 +222,7 @@ impl LeaseRefresher {
     }
 
     /// Waits for the read under way. Cancel-safe.
-    pub(super) async fn found(&mut self) -> Result<ReadResult> {
+    pub(super) async fn found(&mut self) -> Result<LeaseRefreshResult> {
         let found = poll(&mut self.reading).await;
         self.reading = None;
         found
@@ -231,19 +231,19 @@ impl LeaseRefresher {
     /// Handles the result of a read. Returns the rows that the stream may deliver at its current revision, `cursor`.
     pub(super) fn take(
         &mut self,
-        found: Result<ReadResult>,
+        found: Result<LeaseRefreshResult>,
         cursor: i64,
-    ) -> Result<Option<RefreshedRows>> {
+    ) -> Result<Option<LeaseRefreshedRows>> {
         let now = Instant::now();
         let wall = wall_clock();
         match found {
-            Ok(ReadResult::Asked(answers)) => {
+            Ok(LeaseRefreshResult::Asked(answers)) => {
                 for (lease, listed, info) in answers {
                     self.answered(lease, info, listed, now, wall)?;
                 }
                 Ok(None)
             }
-            Ok(ReadResult::Rows(RefreshedRows { rows, ends }, left)) => {
+            Ok(LeaseRefreshResult::Rows(LeaseRefreshedRows { rows, ends }, left)) => {
                 // Repeat the read if the stream delivered too many keys to remember. Also repeat it while the stream is
                 // inside a transaction, because no other row may be delivered there.
                 let touched = self.touched.take().filter(|_| self.partial != Some(cursor));
@@ -255,12 +255,12 @@ impl LeaseRefresher {
                     self.due.delivered(*lease, *ends, now, wall);
                 }
                 let is_alive =
-                    |row: &PbKeyValue| matches!(ends.get(&row.lease), Some(LeaseEnd::At(..)));
+                    |row: &PbKeyValue| matches!(ends.get(&row.lease), Some(LeaseExpiry::At(..)));
                 let rows = rows
                     .into_iter()
                     .filter(|row| is_newest(row, cursor, &touched) && is_alive(row))
                     .collect();
-                Ok(Some(RefreshedRows { rows, ends }))
+                Ok(Some(LeaseRefreshedRows { rows, ends }))
             }
             // The job stays in the queue, and is tried again after a pause.
             Err(error) if error.kind().is_transient() => {
@@ -276,7 +276,7 @@ impl LeaseRefresher {
     fn answered(
         &mut self,
         lease: i64,
-        info: Result<LeaseInfo>,
+        info: Result<LeaseTtlResponse>,
         listed: bool,
         now: Instant,
         wall: i64,
@@ -301,7 +301,7 @@ impl LeaseRefresher {
             }
             Err(error) => return Err(error),
         };
-        if info.ends == LeaseEnd::Gone {
+        if info.ends == LeaseExpiry::Gone {
             self.unlistable.remove(&lease);
         }
         if !self.due.answered(lease, info.ends, now, wall) {
@@ -342,13 +342,13 @@ impl LeaseRefresher {
     }
 
     /// Advances the oldest job past the keys that were just read. Drops the job if it is finished.
-    fn advance(&mut self, left: UnreadKeys) {
+    fn advance(&mut self, left: PendingRefreshKeys) {
         let ended = match (self.jobs.front_mut(), left) {
-            (Some(LeaseRefreshJob::Walk(from, _)), UnreadKeys::From(next)) => {
+            (Some(LeaseRefreshJob::Walk(from, _)), PendingRefreshKeys::From(next)) => {
                 *from = next;
                 false
             }
-            (Some(LeaseRefreshJob::Keys(_, keys)), UnreadKeys::AfterKeys(count)) => {
+            (Some(LeaseRefreshJob::Keys(_, keys)), PendingRefreshKeys::AfterKeys(count)) => {
                 keys.drain(..count.min(keys.len()));
                 keys.is_empty()
             }
@@ -370,19 +370,23 @@ fn is_newest(row: &PbKeyValue, cursor: i64, touched: &HashMap<Vec<u8>, i64>) -> 
             .is_none_or(|at| *at <= row.mod_revision)
 }
 
-async fn ask(reader: &KeyReader, leases: Vec<(i64, bool)>) -> ReadResult {
+async fn ask(reader: &EtcdRowReader, leases: Vec<(i64, bool)>) -> LeaseRefreshResult {
     let asked = leases.into_iter().map(|(lease, keys)| async move {
         let info = reader.leases.ask(lease, keys).await.map(|(_, info)| info);
         (lease, keys, info)
     });
-    ReadResult::Asked(join_all(asked).await)
+    LeaseRefreshResult::Asked(join_all(asked).await)
 }
 
 /// Reads one page of a scan of all keys, and returns the rows that have a lease. If `only` is set, returns only the
 /// rows of those leases.
-async fn walk(reader: &KeyReader, from: &[u8], only: Option<&BTreeSet<i64>>) -> Result<ReadResult> {
+async fn walk(
+    reader: &EtcdRowReader,
+    from: &[u8],
+    only: Option<&BTreeSet<i64>>,
+) -> Result<LeaseRefreshResult> {
     let (mut rows, next) = reader.page(from, &reader.keys.end(b""), PAGE_BYTES).await?;
-    let left = next.map_or(UnreadKeys::Nothing, UnreadKeys::From);
+    let left = next.map_or(PendingRefreshKeys::Nothing, PendingRefreshKeys::From);
     rows.retain(|row| {
         row.lease != 0
             && reader.keys.key(&row.key).is_some()
@@ -392,7 +396,10 @@ async fn walk(reader: &KeyReader, from: &[u8], only: Option<&BTreeSet<i64>>) -> 
         .leases
         .ends(&rows.iter().map(|row| row.lease).collect())
         .await?;
-    Ok(ReadResult::Rows(RefreshedRows { rows, ends }, left))
+    Ok(LeaseRefreshResult::Rows(
+        LeaseRefreshedRows { rows, ends },
+        left,
+    ))
 }
 
 #[cfg(test)]

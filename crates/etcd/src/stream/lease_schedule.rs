@@ -13,7 +13,7 @@ use std::time::Duration;
 use driftless_core::model::UnixMicros;
 use tokio::time::Instant;
 
-use crate::connect::lease::LeaseEnd;
+use crate::connect::lease::LeaseExpiry;
 
 /// LIMIT: leases that are tracked, some 150 bytes each. A queue holds the ids of further leases, up to the same number.
 /// Queued leases count as overdue.
@@ -25,7 +25,7 @@ const GONE: Duration = Duration::from_secs(10);
 
 /// The leases of a stream, in the order in which they are read again.
 #[derive(Debug, Default)]
-pub(crate) struct LeaseSchedule {
+pub(crate) struct LeasePollSchedule {
     leases: HashMap<i64, TrackedLease>,
     order: BTreeSet<(Instant, i64)>,
     /// Leases that wait to be tracked, because the schedule already holds [`MAX_TRACKED`] leases.
@@ -35,7 +35,7 @@ pub(crate) struct LeaseSchedule {
 #[derive(Clone, Copy, Debug)]
 struct TrackedLease {
     /// The end of the lease, as it was when the stream last delivered the lease's keys.
-    delivered: LeaseEnd,
+    delivered: LeaseExpiry,
     due: Instant,
     /// When the lease becomes overdue: after two thirds of the time that it had left at the last read.
     late: Instant,
@@ -43,9 +43,15 @@ struct TrackedLease {
     gone: bool,
 }
 
-impl LeaseSchedule {
+impl LeasePollSchedule {
     /// Notes that the stream delivers one key of the lease, with the expiry `ends`.
-    pub(crate) fn delivered(&mut self, lease: i64, ends: LeaseEnd, now: Instant, wall: UnixMicros) {
+    pub(crate) fn delivered(
+        &mut self,
+        lease: i64,
+        ends: LeaseExpiry,
+        now: Instant,
+        wall: UnixMicros,
+    ) {
         match self.leases.get(&lease) {
             // The stream has not delivered the lease's other keys with this end yet.
             Some(known) if known.delivered != ends => {
@@ -65,15 +71,15 @@ impl LeaseSchedule {
                         delivered: ends,
                         due,
                         late,
-                        gone: ends == LeaseEnd::Gone,
+                        gone: ends == LeaseExpiry::Gone,
                     },
                 );
             }
         }
     }
 
-    /// Takes up to `most` leases that are due to be read. The caller must pass each to [`LeaseSchedule::answered`] or
-    /// [`LeaseSchedule::failed`].
+    /// Takes up to `most` leases that are due to be read. The caller must pass each to [`LeasePollSchedule::answered`] or
+    /// [`LeasePollSchedule::failed`].
     pub(crate) fn take(&mut self, now: Instant, most: usize) -> Vec<i64> {
         let due: Vec<i64> = self
             .order
@@ -90,19 +96,19 @@ impl LeaseSchedule {
         due
     }
 
-    /// Records etcd's answer about a lease that [`LeaseSchedule::take`] returned. Returns true if the lease now ends at
+    /// Records etcd's answer about a lease that [`LeasePollSchedule::take`] returned. Returns true if the lease now ends at
     /// a different time: the stream must then deliver all its keys again.
     pub(crate) fn answered(
         &mut self,
         lease: i64,
-        ends: LeaseEnd,
+        ends: LeaseExpiry,
         now: Instant,
         wall: UnixMicros,
     ) -> bool {
         let Some(known) = self.leases.get(&lease).copied() else {
             return false;
         };
-        if ends == LeaseEnd::Gone {
+        if ends == LeaseExpiry::Gone {
             let late = known.late.max(now + 2 * GONE);
             match known.gone {
                 true => self.forget(lease, now),
@@ -131,7 +137,7 @@ impl LeaseSchedule {
         instant(known.delivered) != instant(ends)
     }
 
-    /// Notes that the request about `lease` failed. [`LeaseSchedule::take`] had returned this lease.
+    /// Notes that the request about `lease` failed. [`LeasePollSchedule::take`] had returned this lease.
     pub(crate) fn failed(&mut self, lease: i64, now: Instant) {
         if let Some(known) = self.leases.get(&lease) {
             self.set(
@@ -175,7 +181,7 @@ impl LeaseSchedule {
     pub(crate) fn late(&self, at: Instant) -> usize {
         self.leases
             .values()
-            .filter(|lease| lease.late < at && lease.delivered != LeaseEnd::Gone)
+            .filter(|lease| lease.late < at && lease.delivered != LeaseExpiry::Gone)
             .count()
     }
 
@@ -184,11 +190,11 @@ impl LeaseSchedule {
     fn forget(&mut self, lease: i64, now: Instant) {
         self.leases.remove(&lease);
         if let Some(next) = self.beyond.pop_first() {
-            // `LeaseEnd::Gone` differs from every real end, so the stream will deliver all keys of this lease.
+            // `LeaseExpiry::Gone` differs from every real end, so the stream will deliver all keys of this lease.
             self.set(
                 next,
                 TrackedLease {
-                    delivered: LeaseEnd::Gone,
+                    delivered: LeaseExpiry::Gone,
                     due: now,
                     late: now + GONE,
                     gone: false,
@@ -205,20 +211,20 @@ impl LeaseSchedule {
     }
 }
 
-fn instant(ends: LeaseEnd) -> Option<UnixMicros> {
+fn instant(ends: LeaseExpiry) -> Option<UnixMicros> {
     match ends {
-        LeaseEnd::At(at, _) => Some(at),
-        LeaseEnd::Gone => None,
+        LeaseExpiry::At(at, _) => Some(at),
+        LeaseExpiry::Gone => None,
     }
 }
 
 /// Returns two times: when the lease is due to be read again, and when it becomes overdue.
-fn plan(ends: LeaseEnd, now: Instant, wall: UnixMicros) -> (Instant, Instant) {
+fn plan(ends: LeaseExpiry, now: Instant, wall: UnixMicros) -> (Instant, Instant) {
     let left = match ends {
-        LeaseEnd::At(at, _) => {
+        LeaseExpiry::At(at, _) => {
             Duration::from_micros(u64::try_from(at.saturating_sub(wall)).unwrap_or(0))
         }
-        LeaseEnd::Gone => return (now + GONE, now + 2 * GONE),
+        LeaseExpiry::Gone => return (now + GONE, now + 2 * GONE),
     };
     // LIMIT: even a lease of many years is read once a day. An `Instant` could not express a time that far away.
     let left = left.min(Duration::from_secs(2 * 86_400));
@@ -234,8 +240,8 @@ mod tests {
 
     const T: UnixMicros = 1_775_044_800_000_000;
 
-    fn at(seconds: i64) -> LeaseEnd {
-        LeaseEnd::At(T + seconds * 1_000_000, 60)
+    fn at(seconds: i64) -> LeaseExpiry {
+        LeaseExpiry::At(T + seconds * 1_000_000, 60)
     }
 
     fn secs(seconds: u64) -> Duration {
@@ -244,7 +250,7 @@ mod tests {
 
     #[test]
     fn lease_is_read_again_at_half_of_its_time() {
-        let mut due = LeaseSchedule::default();
+        let mut due = LeasePollSchedule::default();
         let begin = Instant::now();
         due.delivered(7, at(60), begin, T);
         assert!(due.take(begin + secs(29), 9).is_empty());
@@ -271,7 +277,7 @@ mod tests {
 
     #[test]
     fn changed_lease_end_is_read_again_for_all_its_keys() {
-        let mut due = LeaseSchedule::default();
+        let mut due = LeasePollSchedule::default();
         let begin = Instant::now();
         due.delivered(7, at(60), begin, T);
         due.delivered(7, at(60), begin, T);
@@ -290,12 +296,12 @@ mod tests {
 
     #[test]
     fn ended_lease_is_checked_once_more_then_forgotten() {
-        let mut due = LeaseSchedule::default();
+        let mut due = LeasePollSchedule::default();
         let begin = Instant::now();
         due.delivered(7, at(1), begin, T);
         let mut now = begin + secs(5);
         assert_eq!(due.take(now, 9), [7]);
-        assert!(!due.answered(7, LeaseEnd::Gone, now, T));
+        assert!(!due.answered(7, LeaseExpiry::Gone, now, T));
         assert!(
             due.take(now + secs(9), 9).is_empty(),
             "an ended lease must wait for its next check"
@@ -306,13 +312,13 @@ mod tests {
             [7],
             "an election must make the lease due, because a new leader may have extended it"
         );
-        assert!(!due.answered(7, LeaseEnd::Gone, now, T));
+        assert!(!due.answered(7, LeaseExpiry::Gone, now, T));
         now += GONE;
         assert_eq!(due.take(now, 9), [7]);
-        assert!(!due.answered(7, LeaseEnd::Gone, now, T));
+        assert!(!due.answered(7, LeaseExpiry::Gone, now, T));
         assert_eq!(due.next(), None, "the lease must be forgotten");
         // The stream delivers the keys of a lease that a new leader extended.
-        due.delivered(8, LeaseEnd::Gone, begin, T);
+        due.delivered(8, LeaseExpiry::Gone, begin, T);
         due.all(begin);
         assert_eq!(due.take(begin, 9), [8]);
         assert!(due.answered(8, at(60), begin, T));
@@ -320,7 +326,7 @@ mod tests {
 
     #[test]
     fn leases_beyond_the_limit_are_overdue_until_there_is_room() {
-        let mut due = LeaseSchedule::default();
+        let mut due = LeasePollSchedule::default();
         let begin = Instant::now();
         due.delivered(0, at(1), begin, T);
         for lease in (1..=MAX_TRACKED as i64).chain([MAX_TRACKED as i64]) {
@@ -335,7 +341,7 @@ mod tests {
         let now = begin + secs(1) + GONE;
         for asked in [ended, now] {
             assert_eq!(due.take(asked, 9), [0]);
-            due.answered(0, LeaseEnd::Gone, asked, T);
+            due.answered(0, LeaseExpiry::Gone, asked, T);
         }
         assert_eq!(due.overdue(now), 0);
         assert_eq!(due.take(now, 9), [MAX_TRACKED as i64]);
@@ -347,7 +353,7 @@ mod tests {
 
     #[test]
     fn election_makes_all_leases_due_within_the_budget() {
-        let mut due = LeaseSchedule::default();
+        let mut due = LeasePollSchedule::default();
         let begin = Instant::now();
         for lease in 0..10 {
             due.delivered(lease, at(600), begin, T);

@@ -24,7 +24,7 @@ pub(crate) mod watch_health;
 
 use driftless_core::error::Result;
 use driftless_core::source::BoxedFuture;
-pub(crate) use shared_state::WatchState;
+pub(crate) use shared_state::SharedWatchState;
 
 const ATTEMPT: &str = "follow an etcd cluster";
 

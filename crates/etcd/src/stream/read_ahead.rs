@@ -24,7 +24,7 @@ use tokio::time::Instant;
 use super::poll;
 use super::watch_connection::WatchConnection;
 use crate::options::AHEAD;
-use crate::read_rows::KeyReader;
+use crate::read_rows::EtcdRowReader;
 
 /// The most revisions that etcd sends to a lagging watch in one batch.
 const SERVER_BATCH: i64 = 1_000;
@@ -72,7 +72,7 @@ impl ReadAheadWatches {
     pub(super) fn consider(
         &mut self,
         now: Instant,
-        reader: &KeyReader,
+        reader: &EtcdRowReader,
         link: &WatchConnection,
         newest: i64,
     ) {

@@ -9,7 +9,7 @@ use tokio::sync::watch;
 
 /// What a source and its running tail share. There is one for each source.
 #[derive(Default)]
-pub(crate) struct WatchState {
+pub(crate) struct SharedWatchState {
     /// Counts tails, so that an old tail does not change the state of a newer one.
     tails: AtomicU64,
     /// The revision that the watch must reach.
@@ -27,7 +27,7 @@ pub(crate) struct WatchState {
     watch_warning: Mutex<Option<String>>,
 }
 
-impl WatchState {
+impl SharedWatchState {
     /// Registers a new tail, and returns its number. `newest`: the cluster's newest revision.
     pub(super) fn begin(&self, newest: i64) -> u64 {
         // After a restore from a backup, the cluster may never reach the old `target` revision. So lower it.

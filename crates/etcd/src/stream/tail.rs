@@ -2,17 +2,17 @@
 
 use std::sync::Arc;
 
-use driftless_core::background_stream::TaskTail;
+use driftless_core::background_stream::BackgroundChangeStream;
 use driftless_core::batch_pool::BatchPool;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{Checkpoint, PartitionId, Position};
 
 use super::ATTEMPT;
-use super::follow::WatchFollower;
-use super::shared_state::WatchState;
+use super::follow::EtcdWatchFollower;
+use super::shared_state::SharedWatchState;
 use super::watch_connection::WatchConnection;
 use crate::position;
-use crate::read_rows::KeyReader;
+use crate::read_rows::EtcdRowReader;
 
 /// LIMIT: how many revisions a stream may be behind when it opens. If it is further behind, driftless compares source
 /// and destination instead.
@@ -24,11 +24,11 @@ const MAX_LAG: i64 = 100_000;
 
 /// Opens the stream after the checkpoint `from`.
 pub(crate) async fn open(
-    reader: &KeyReader,
-    shared: &Arc<WatchState>,
+    reader: &EtcdRowReader,
+    shared: &Arc<SharedWatchState>,
     from: &Checkpoint,
     pool: &BatchPool,
-) -> Result<TaskTail> {
+) -> Result<BackgroundChangeStream> {
     let (cluster, newest) = reader.newest().await?;
     let partition = position::partition(cluster);
     let partial = from.names(&partition) && from.get(&partition).ordinal() > 0;
@@ -36,7 +36,7 @@ pub(crate) async fn open(
     let revision = position::revision(&from)?;
     check_lag(revision, newest)?;
     let link = Box::pin(WatchConnection::open(reader, cluster, revision)).await?;
-    Ok(WatchFollower::start(
+    Ok(EtcdWatchFollower::start(
         reader, shared, pool, link, from, newest, partial,
     ))
 }
@@ -61,7 +61,7 @@ fn check_lag(revision: i64, newest: i64) -> Result<()> {
 
 /// Opens another watch after the revision `cursor`. Fails if that is too far behind, see [`MAX_LAG`].
 pub(super) async fn reopen(
-    reader: &KeyReader,
+    reader: &EtcdRowReader,
     cluster: u64,
     cursor: i64,
 ) -> Result<WatchConnection> {

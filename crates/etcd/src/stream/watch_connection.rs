@@ -12,12 +12,12 @@ use tokio::time::timeout;
 
 use super::ATTEMPT;
 use super::revision_assembler::{RevisionAssembler, WatchUpdate};
-use crate::connect::{MAX_ANSWER, MemberConnection};
+use crate::connect::{EtcdMemberConnection, MAX_ANSWER};
 use crate::errors::{EtcdErrorCause, cause, timed_out, translate_error};
-use crate::read_rows::KeyReader;
+use crate::read_rows::EtcdRowReader;
 
 pub(super) struct WatchConnection {
-    pub(super) live: MemberConnection,
+    pub(super) live: EtcdMemberConnection,
     pub(super) requests: WatchRequestSender,
     answers: WatchResponseStream,
     /// An answer that was received and not returned yet.
@@ -39,7 +39,7 @@ impl WatchConnection {
     ///
     /// # Errors
     /// PositionLost when the watch cannot start there; Transient when no member answers.
-    pub(super) async fn open(reader: &KeyReader, cluster: u64, cursor: i64) -> Result<Self> {
+    pub(super) async fn open(reader: &EtcdRowReader, cluster: u64, cursor: i64) -> Result<Self> {
         check_history(reader, cursor).await?;
         let mut refusals = 0;
         loop {
@@ -85,7 +85,7 @@ impl WatchConnection {
     /// [`WatchConnection::open`], does not check first that the cluster still has all changes after that revision.
     pub(super) fn open_another(
         &self,
-        reader: &KeyReader,
+        reader: &EtcdRowReader,
         cursor: i64,
     ) -> BoxedFuture<'static, Box<Self>> {
         let reader = reader.clone();
@@ -100,8 +100,8 @@ impl WatchConnection {
 
     /// Opens a watch. The inner error is the member's reason for refusing it.
     async fn open_at(
-        reader: &KeyReader,
-        live: &MemberConnection,
+        reader: &EtcdRowReader,
+        live: &EtcdMemberConnection,
         cursor: i64,
         all_keys: bool,
     ) -> Result<Result<Box<Self>, String>> {
@@ -227,7 +227,7 @@ pub(super) fn compacted(cursor: i64, revision: i64) -> Error {
 
 /// Fails if a watch cannot start after the revision `cursor`. Tries a read at `cursor`. If the read succeeds, the
 /// cluster has reached `cursor` and still has all later revisions.
-async fn check_history(reader: &KeyReader, cursor: i64) -> Result<()> {
+async fn check_history(reader: &EtcdRowReader, cursor: i64) -> Result<()> {
     if cursor == 0 {
         return Ok(());
     }

@@ -2,7 +2,7 @@
 
 use driftless_core::error::{Error, ErrorKind};
 use driftless_core::source::Source as _;
-use driftless_etcd::{EtcdCluster, EtcdOptions, EtcdRole};
+use driftless_etcd::{EtcdCluster, EtcdOptions, EtcdPipelineSide};
 use driftless_testkit::etcd::{
     EtcdRelease, EtcdServer, EtcdSetup, FaultProxy, NetworkFault, PASSWORD, TestCertificates,
     {self},
@@ -430,7 +430,7 @@ async fn reads_continue_on_another_member_after_a_kill() {
     let peers: Vec<String> = members.iter().map(EtcdServer::url).collect();
     let reads = store(&EtcdOptions {
         layout: driftless_core::model::DataLayout::Raw,
-        ..EtcdOptions::new("test", EtcdRole::Source, &peers, "/app/")
+        ..EtcdOptions::new("test", EtcdPipelineSide::Source, &peers, "/app/")
     });
     assert_eq!(get(&reads, &[b"k"]).await[0].value(), b"1");
     members[0].kill();

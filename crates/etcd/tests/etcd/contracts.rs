@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use driftless_core::model::{DataLayout, PipelineId};
 use driftless_etcd::body::EtcdRowBody;
-use driftless_etcd::{EtcdCluster, EtcdOptions, EtcdRole, EtcdSink, EtcdSource, EtcdStore};
+use driftless_etcd::{EtcdCluster, EtcdOptions, EtcdPipelineSide, EtcdSink, EtcdSource, EtcdStore};
 use driftless_testkit::conformance::{ConformanceRig, RowKind};
 use driftless_testkit::etcd::{
     EtcdServer, {self},
@@ -34,7 +34,7 @@ fn rig_of(server: &'static EtcdServer, layout: DataLayout) -> ConformanceRig {
     .unwrap();
     let copied = EtcdCluster::new(&EtcdOptions {
         layout,
-        role: EtcdRole::Sink,
+        role: EtcdPipelineSide::Sink,
         ..options(server, &copy)
     })
     .unwrap();

@@ -7,16 +7,16 @@ mod reading;
 mod tailing;
 mod writing;
 
-use driftless_core::model::{ChangeBatch, DataLayout, PartitionId, Position, PositionStepping};
+use driftless_core::model::{ChangeBatch, DataLayout, PartitionId, Position, PositionDerivation};
 use driftless_core::store::RowStore;
 use driftless_etcd::body::EtcdRowBody;
-use driftless_etcd::{EtcdCluster, EtcdOptions, EtcdRole, EtcdStore};
+use driftless_etcd::{EtcdCluster, EtcdOptions, EtcdPipelineSide, EtcdStore};
 use driftless_testkit::etcd::EtcdServer;
 use driftless_testkit::timing::timing;
 
 fn options(server: &EtcdServer, prefix: &str) -> EtcdOptions {
     let timing = timing();
-    let usual = EtcdOptions::new("test", EtcdRole::Source, &[server.url()], prefix);
+    let usual = EtcdOptions::new("test", EtcdPipelineSide::Source, &[server.url()], prefix);
     EtcdOptions {
         timing,
         dial_timeout: timing.limits.connect,
@@ -74,7 +74,7 @@ async fn scan(store: &dyn RowStore, ranges: usize, bytes: usize) -> Vec<ScannedR
             page.begin(
                 &PartitionId::new("!scan"),
                 after.clone(),
-                PositionStepping::Key,
+                PositionDerivation::Key,
             );
             let page = store.scan(&range, &after, page, bytes).await.unwrap();
             assert!(*page.upto() > after, "each page advances");

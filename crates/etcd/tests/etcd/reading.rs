@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use driftless_core::error::ErrorKind;
-use driftless_core::model::{ChangeBatch, PartitionId, Position, PositionStepping};
+use driftless_core::model::{ChangeBatch, PartitionId, Position, PositionDerivation};
 use driftless_core::store::RowStore;
 use driftless_etcd::EtcdOptions;
 use driftless_testkit::etcd::{
@@ -174,7 +174,7 @@ async fn every_key_is_scanned_once_for_any_number_of_ranges() {
                 page.begin(
                     &PartitionId::new("!scan"),
                     Position::Start,
-                    PositionStepping::Key,
+                    PositionDerivation::Key,
                 );
                 let page = reads
                     .scan(range, &Position::Start, page, usize::MAX)
@@ -275,7 +275,7 @@ async fn a_snapshot_is_consistent_until_it_is_compacted() {
             page.begin(
                 &PartitionId::new("!scan"),
                 after.clone(),
-                PositionStepping::Key,
+                PositionDerivation::Key,
             );
             (after, page)
         };

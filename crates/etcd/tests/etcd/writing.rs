@@ -6,12 +6,12 @@ use std::sync::Arc;
 use driftless_core::error::{Error, ErrorKind};
 use driftless_core::model::{
     ChangeBatch, ChangeOp, ChangeSelection, Checkpoint, DataLayout, LaneClaim, LaneCommit,
-    LaneRecord, OwnerId, PartitionId, PipelineId, PipelineScope, Position, PositionStepping,
-    UnixMicros,
+    LaneRecord, OwnerId, PartitionId, PipelineId, Position, PositionDerivation,
+    StoredPipelineSettings, UnixMicros,
 };
 use driftless_core::sink::{Sink, SinkWriter};
 use driftless_etcd::body::EtcdRowBody;
-use driftless_etcd::{EtcdCluster, EtcdOptions, EtcdRole, EtcdSink};
+use driftless_etcd::{EtcdCluster, EtcdOptions, EtcdPipelineSide, EtcdSink};
 use driftless_testkit::etcd::{
     EtcdRelease, EtcdServer, EtcdSetup, FaultProxy, NetworkFault, {self},
 };
@@ -30,7 +30,7 @@ struct SinkFixture {
 fn into(server: &EtcdServer, change: impl FnOnce(&mut EtcdOptions)) -> SinkFixture {
     let prefix = etcd::prefix("writing");
     let mut options = EtcdOptions {
-        role: EtcdRole::Sink,
+        role: EtcdPipelineSide::Sink,
         ..super::options(server, &prefix)
     };
     change(&mut options);
@@ -48,7 +48,7 @@ impl SinkFixture {
             pipeline: self.pipeline(),
             lane: 0,
             owner: OwnerId("test".into()),
-            scope: PipelineScope {
+            scope: StoredPipelineSettings {
                 layout: "cluster sqlite etcd".into(),
                 extent: "all".into(),
                 lanes: 1,
@@ -79,7 +79,7 @@ fn changes(rows: &[TestChange<'_>]) -> ChangeSelection {
     batch.begin(
         &PartitionId::new("!row"),
         Position::Start,
-        PositionStepping::Key,
+        PositionDerivation::Key,
     );
     let table = batch.table(&Arc::default());
     for (op, key, value, expires) in rows {

@@ -7,9 +7,11 @@ use driftless_core::model::{Checkpoint, Position};
 
 use super::batch_split;
 use super::recovery_point::{RecoveryPoint, RecoveryTarget};
-use crate::reader::{JournalReader, ReadOutcome};
-use crate::records::JournalNote;
-use crate::{JournalDisk, JournalKeyring, JournalSnapshot, SnapshotCoverage, snapshots, unbroken};
+use crate::reader::{JournalReadOutcome, JournalReader};
+use crate::records::JournalEventRecord;
+use crate::{
+    JournalDisk, JournalKeyring, JournalSnapshot, SnapshotTableCoverage, snapshots, unbroken,
+};
 
 /// The snapshot from which a restore starts, and the changes that make it consistent.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -42,13 +44,14 @@ pub fn base(
         }
         if matches!(bound, RecoveryTarget::Time(time) if snapshot.began_at > *time)
             && let Some(older) = all.last()
-            && SnapshotCoverage::read(disk, keys, &snapshot)? != SnapshotCoverage::default()
+            && SnapshotTableCoverage::read(disk, keys, &snapshot)?
+                != SnapshotTableCoverage::default()
             && unbroken(disk, keys, older.began, snapshot.began)?
         {
             continue;
         }
         let (whole, _) = note(disk, keys, snapshot.ended, |note| match note {
-            JournalNote::Ended {
+            JournalEventRecord::Ended {
                 snapshot: id,
                 whole: true,
                 head,
@@ -65,7 +68,7 @@ pub fn base(
         }
         // The pages show everything that the journal held when the snapshot began.
         let (_, held) = note(disk, keys, snapshot.began, |note| match note {
-            JournalNote::Began { snapshot: id, .. } if *id == snapshot.id => {
+            JournalEventRecord::Began { snapshot: id, .. } if *id == snapshot.id => {
                 Some(Checkpoint::default())
             }
             _ => None,
@@ -89,12 +92,12 @@ fn note(
     disk: &Arc<dyn JournalDisk>,
     keys: &JournalKeyring,
     frame: u64,
-    wanted: impl Fn(&JournalNote) -> Option<Checkpoint>,
+    wanted: impl Fn(&JournalEventRecord) -> Option<Checkpoint>,
 ) -> Result<(Checkpoint, Checkpoint)> {
     let mut reader = JournalReader::at_sequence(Arc::clone(disk), keys.clone(), frame)?;
     let mut head = None;
     reader.skip_until(frame, |fetched, _| {
-        if let ReadOutcome::Note(note) = fetched {
+        if let JournalReadOutcome::Note(note) = fetched {
             head = wanted(note);
         }
         head.is_some()

@@ -10,8 +10,8 @@ use driftless_core::error::Result;
 use driftless_core::model::{ChangeBatch, PartitionId, UnixMicros};
 use driftless_core::timing::went_back;
 
-use crate::reader::{JournalReader, ReadOutcome};
-use crate::records::JournalNote;
+use crate::reader::{JournalReadOutcome, JournalReader};
+use crate::records::JournalEventRecord;
 use crate::seek::state_at_segment;
 use crate::segment_index::SegmentIndex;
 use crate::segment_reader::{SegmentReadResult, SegmentReader, head_of, segments};
@@ -19,7 +19,7 @@ use crate::{JournalDisk, JournalKeyring};
 
 /// A place where the commit times pass the wanted time.
 #[derive(Clone, Copy, Default)]
-pub(super) struct TimeCrossing {
+pub(super) struct TargetTimeCrossing {
     /// The first frame of the segment.
     pub(super) segment: u64,
     /// How many changes of that segment come before the place.
@@ -31,13 +31,13 @@ pub(super) struct TimeCrossing {
 }
 
 /// What steps of the clock mean for a time.
-pub(super) enum TimePlacement {
+pub(super) enum TargetTimeAmbiguity {
     /// Nothing: the first later commit ends the search.
     Unaffected,
     /// The time lies here.
-    At(TimeCrossing),
+    At(TargetTimeCrossing),
     /// The time may lie at any of these places, or between them.
-    Uncertain(Vec<TimeCrossing>),
+    Uncertain(Vec<TargetTimeCrossing>),
 }
 
 /// Looks for steps of the clock around `time`. Reads no change after the frame `through`.
@@ -46,7 +46,7 @@ pub(super) fn place(
     keys: &JournalKeyring,
     time: UnixMicros,
     through: u64,
-) -> Result<TimePlacement> {
+) -> Result<TargetTimeAmbiguity> {
     let all = segments(&**disk)?;
     let reader = |first| JournalReader::at_segment(Arc::clone(disk), keys.clone(), first);
     // A wrong time outlives its segment in the state with which each later one begins.
@@ -55,7 +55,7 @@ pub(super) fn place(
         .find_map(|first| reader(*first).initial_state().ok()?)
         .map_or(0, |state| state.latest);
     if is_in_order(disk, keys, &all).unwrap_or(false) {
-        return Ok(TimePlacement::Unaffected);
+        return Ok(TargetTimeAmbiguity::Unaffected);
     }
     let mut timeline = ClockStepTracker {
         time,
@@ -118,8 +118,8 @@ struct ClockStepTracker {
     latest: UnixMicros,
     /// The previous change. Times are in order only within a partition, and not across a gap.
     previous: Option<(PartitionId, UnixMicros)>,
-    here: TimeCrossing,
-    crossings: Vec<TimeCrossing>,
+    here: TargetTimeCrossing,
+    crossings: Vec<TargetTimeCrossing>,
     /// From which time to which the clock went back.
     steps: Vec<(UnixMicros, UnixMicros)>,
 }
@@ -137,10 +137,10 @@ impl ClockStepTracker {
         loop {
             let mut batch = ChangeBatch::unpooled();
             match reader.next(&mut batch, usize::MAX, last)? {
-                ReadOutcome::Run => self.take(&batch),
-                ReadOutcome::Note(JournalNote::Gap { .. }) => self.previous = None,
-                ReadOutcome::Note(_) | ReadOutcome::Page(_) => {}
-                ReadOutcome::End | ReadOutcome::Torn(_) => return Ok(()),
+                JournalReadOutcome::Run => self.take(&batch),
+                JournalReadOutcome::Note(JournalEventRecord::Gap { .. }) => self.previous = None,
+                JournalReadOutcome::Note(_) | JournalReadOutcome::Page(_) => {}
+                JournalReadOutcome::End | JournalReadOutcome::Torn(_) => return Ok(()),
             }
         }
     }
@@ -172,7 +172,7 @@ impl ClockStepTracker {
 
     fn advance(&mut self, to: UnixMicros) {
         if (self.latest..to).contains(&self.time) {
-            self.crossings.push(TimeCrossing {
+            self.crossings.push(TargetTimeCrossing {
                 after: to,
                 ..self.here
             });
@@ -181,9 +181,9 @@ impl ClockStepTracker {
         self.here.before = self.latest;
     }
 
-    fn judge(self) -> TimePlacement {
+    fn judge(self) -> TargetTimeAmbiguity {
         // The size of the smallest step whose times overlap with those of a crossing.
-        let step = |crossing: &TimeCrossing| {
+        let step = |crossing: &TargetTimeCrossing| {
             let near = self
                 .steps
                 .iter()
@@ -195,14 +195,14 @@ impl ClockStepTracker {
             .iter()
             .all(|crossing| step(crossing).is_none())
         {
-            return TimePlacement::Unaffected;
+            return TargetTimeAmbiguity::Unaffected;
         }
-        let is_real = |one: &&TimeCrossing| {
+        let is_real = |one: &&TargetTimeCrossing| {
             step(one).is_none_or(|step| one.after.abs_diff(one.before) < step)
         };
         match self.crossings.iter().filter(is_real).collect::<Vec<_>>()[..] {
-            [only] => TimePlacement::At(*only),
-            _ => TimePlacement::Uncertain(self.crossings),
+            [only] => TargetTimeAmbiguity::At(*only),
+            _ => TargetTimeAmbiguity::Uncertain(self.crossings),
         }
     }
 }

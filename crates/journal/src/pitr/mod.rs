@@ -34,10 +34,10 @@ pub use self::recovery_point::{
     RecoveryPoint, RecoveryTarget, RestorablePeriod, find_point, last_observed_time,
     restorable_periods,
 };
-use self::replay_stream::PastTail;
+use self::replay_stream::ReplayChangeStream;
 pub use self::snapshot_store::{EmptyStore, SnapshotStore};
-use self::span_reader::SpanReader;
-pub use self::span_reader::{SpanSummary, survey};
+use self::span_reader::ReplaySpanReader;
+pub use self::span_reader::{ReplaySpanSummary, survey};
 use crate::relay::blocking;
 use crate::{JournalDisk, JournalKeyring};
 
@@ -172,16 +172,18 @@ impl Source for ReplaySource {
             let from = from.tail();
             let own = from.clone();
             let fill = pool.batch_bytes();
-            let open = move || Ok(SpanReader::open(&span, own, fill));
+            let open = move || Ok(ReplaySpanReader::open(&span, own, fill));
             let opened = blocking("open the journal", open).await?;
             let span_reader = opened.map_err(|error| self.0.record_error(error))?;
             // ORDERING: Relaxed, see `head`.
             self.0.polled.store(false, Ordering::Relaxed);
             self.0.passed(&from);
-            Ok(
-                Box::new(PastTail::new(Arc::clone(&self.0), span_reader, pool, from))
-                    as Box<dyn ChangeStream>,
-            )
+            Ok(Box::new(ReplayChangeStream::new(
+                Arc::clone(&self.0),
+                span_reader,
+                pool,
+                from,
+            )) as Box<dyn ChangeStream>)
         })
     }
 }

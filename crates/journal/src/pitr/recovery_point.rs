@@ -13,10 +13,10 @@ use driftless_core::model::{
     ChangeBatch, Checkpoint, PartitionId, Position, UnixMicros, commit_time,
 };
 
-use super::clock_steps::{TimeCrossing, TimePlacement, place};
+use super::clock_steps::{TargetTimeAmbiguity, TargetTimeCrossing, place};
 use super::{batch_split, instant};
-use crate::reader::{JournalReader, ReadOutcome};
-use crate::records::{JournalNote, JournalState};
+use crate::reader::{JournalReadOutcome, JournalReader};
+use crate::records::{JournalEventRecord, JournalState};
 use crate::seek::{continued_at, has_lost_partition, segments_until, snapshots, state_at_segment};
 use crate::segment_reader::{head_of, segments};
 use crate::{JournalDisk, JournalKeyring, JournalSnapshot};
@@ -64,7 +64,7 @@ pub fn find_point(
     let at_segment = |first| JournalReader::at_segment(Arc::clone(disk), keys.clone(), first);
     match bound {
         RecoveryTarget::Time(time) => {
-            let resolve = |crossing: &TimeCrossing| {
+            let resolve = |crossing: &TargetTimeCrossing| {
                 if let Some(state) = at_segment(crossing.segment)
                     .initial_state()?
                     .filter(|_| crossing.changes == 0)
@@ -92,9 +92,9 @@ pub fn find_point(
                 })
             };
             match place(disk, keys, *time, through)? {
-                TimePlacement::Unaffected => {}
-                TimePlacement::At(crossing) => return resolve(&crossing),
-                TimePlacement::Uncertain(crossings) => {
+                TargetTimeAmbiguity::Unaffected => {}
+                TargetTimeAmbiguity::At(crossing) => return resolve(&crossing),
+                TargetTimeAmbiguity::Uncertain(crossings) => {
                     return Err(uncertain(*time, crossings.iter().flat_map(resolve)));
                 }
             }
@@ -273,7 +273,7 @@ fn observed_before(
     .ok()?;
     let mut observed = None;
     let reading = reader.skip_until(first - 1, |fetched, _| {
-        if let ReadOutcome::Note(JournalNote::Observed(until)) = fetched {
+        if let JournalReadOutcome::Note(JournalEventRecord::Observed(until)) = fetched {
             observed = Some(*until);
         }
         false
@@ -358,7 +358,7 @@ fn seek(
         let mut batch = ChangeBatch::unpooled();
         let latest = reader.state.latest.max(latest);
         match reader.next(&mut batch, usize::MAX, through)? {
-            ReadOutcome::Run => {
+            JournalReadOutcome::Run => {
                 if !seeker.began {
                     seeker.begin(reader.reached(), Some(&batch));
                 }
@@ -377,21 +377,27 @@ fn seek(
             }
             // The search ends at the gap. A partition whose stopping point was not found keeps the position that it has
             // reached.
-            ReadOutcome::Note(JournalNote::Gap { .. }) if !seeker.stopped.is_empty() => break,
-            ReadOutcome::Note(JournalNote::Gap { lost, .. })
+            JournalReadOutcome::Note(JournalEventRecord::Gap { .. })
+                if !seeker.stopped.is_empty() =>
+            {
+                break;
+            }
+            JournalReadOutcome::Note(JournalEventRecord::Gap { lost, .. })
                 if matches!(bound, RecoveryTarget::Time(_)) && reader.sequence() == through =>
             {
                 seeker.begin(&lost, None);
                 break;
             }
-            ReadOutcome::Note(JournalNote::Gap { lost, .. } | JournalNote::Forgot(lost)) => {
+            JournalReadOutcome::Note(
+                JournalEventRecord::Gap { lost, .. } | JournalEventRecord::Forgot(lost),
+            ) => {
                 seeker.at.retain(|partition| {
                     !lost.names(partition) || seeker.stopped.contains(partition)
                 });
             }
-            ReadOutcome::Note(_) | ReadOutcome::Page(_) => {}
-            ReadOutcome::End => break,
-            ReadOutcome::Torn(cut) => return Err(cut.into_error()),
+            JournalReadOutcome::Note(_) | JournalReadOutcome::Page(_) => {}
+            JournalReadOutcome::End => break,
+            JournalReadOutcome::Torn(cut) => return Err(cut.into_error()),
         }
     }
     if !seeker.began {

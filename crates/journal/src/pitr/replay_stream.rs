@@ -16,20 +16,20 @@ use driftless_core::source::{BoxedFuture, ChangeStream};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-use super::span_reader::SpanReader;
+use super::span_reader::ReplaySpanReader;
 use super::{PastState, ReplaySpeed, batch_split};
 
 /// LIMIT: if the next transaction is due within this time, the tail adds it to the current batch.
 const GRAIN: Duration = Duration::from_millis(5);
 
 /// A task that reads the next batch on another thread. It returns the reader together with the batch.
-type ReplayReadTask = JoinHandle<(Box<SpanReader>, Result<Option<ChangeBatch>>)>;
+type ReplayReadTask = JoinHandle<(Box<ReplaySpanReader>, Result<Option<ChangeBatch>>)>;
 
 /// The tail that replays a span of the journal for a [`super::ReplaySource`].
-pub(super) struct PastTail {
+pub(super) struct ReplayChangeStream {
     shared: Arc<PastState>,
     pool: BatchPool,
-    span_reader: Option<Box<SpanReader>>,
+    span_reader: Option<Box<ReplaySpanReader>>,
     reading: Option<ReplayReadTask>,
     /// The changes that were read and are not returned yet.
     next: Option<ChangeBatch>,
@@ -56,10 +56,10 @@ impl ReplayClock {
     }
 }
 
-impl PastTail {
+impl ReplayChangeStream {
     pub(super) fn new(
         shared: Arc<PastState>,
-        span_reader: SpanReader,
+        span_reader: ReplaySpanReader,
         pool: &BatchPool,
         from: Checkpoint,
     ) -> Self {
@@ -195,7 +195,7 @@ fn time_of(batch: &ChangeBatch, point: usize) -> Option<UnixMicros> {
         .filter(|at| *at != 0)
 }
 
-impl ChangeStream for PastTail {
+impl ChangeStream for ReplayChangeStream {
     fn next(&mut self) -> BoxedFuture<'_, ChangeBatch> {
         Box::pin(self.advance())
     }

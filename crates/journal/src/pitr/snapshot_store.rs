@@ -7,13 +7,13 @@
 use std::sync::Arc;
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{ChangeBatch, Position, PositionStepping, SourceTable};
+use driftless_core::model::{ChangeBatch, Position, PositionDerivation, SourceTable};
 use driftless_core::source::BoxedFuture;
 use driftless_core::store::{RowStore, ScanRange};
 use parking_lot::Mutex;
 
 use super::span_reader::add_tables;
-use crate::reader::{JournalReader, ReadOutcome};
+use crate::reader::{JournalReadOutcome, JournalReader};
 use crate::relay::blocking;
 use crate::{JournalDisk, JournalKeyring, JournalSnapshot};
 
@@ -89,7 +89,7 @@ impl SnapshotStore {
             Some((at, walk)) if at == *after => walk,
             _ => SnapshotScan::open(&inner.disk, &inner.keys, frame.max(inner.snapshot.began))?,
         };
-        batch.steps = PositionStepping::Cursor;
+        batch.steps = PositionDerivation::Cursor;
         let mut last = None;
         while batch.bytes() < fill {
             let Some((page, first)) = walk.next(&inner.snapshot, fill.min(FILL))? else {
@@ -166,7 +166,7 @@ impl SnapshotScan {
         loop {
             let mut page = ChangeBatch::unpooled();
             match self.reader.next(&mut page, fill, snapshot.ended)? {
-                ReadOutcome::Page(id) if id == snapshot.id => {
+                JournalReadOutcome::Page(id) if id == snapshot.id => {
                     let frame = self.reader.sequence();
                     if frame != self.frame {
                         self.frame = frame;
@@ -176,9 +176,11 @@ impl SnapshotScan {
                     self.rows += page.len() as u64;
                     return Ok(Some((page, first)));
                 }
-                ReadOutcome::Run | ReadOutcome::Page(_) | ReadOutcome::Note(_) => {}
-                ReadOutcome::End => return Ok(None),
-                ReadOutcome::Torn(cut) => return Err(cut.into_error()),
+                JournalReadOutcome::Run
+                | JournalReadOutcome::Page(_)
+                | JournalReadOutcome::Note(_) => {}
+                JournalReadOutcome::End => return Ok(None),
+                JournalReadOutcome::Torn(cut) => return Err(cut.into_error()),
             }
         }
     }

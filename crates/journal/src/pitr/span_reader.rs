@@ -10,15 +10,15 @@ use driftless_core::model::{ChangeBatch, Checkpoint, SourceTable, UnixMicros, co
 use jiff::Timestamp;
 
 use super::{ReplaySpan, batch_split, instant};
-use crate::reader::{JournalReader, ReadOutcome};
-use crate::records::JournalNote;
+use crate::reader::{JournalReadOutcome, JournalReader};
+use crate::records::JournalEventRecord;
 use crate::segment_reader::segments;
 
 /// LIMIT: [`survey`] reads about this many bytes at a time.
 const FILL: usize = 1 << 20;
 
 /// Reads the changes of a [`ReplaySpan`]. Its methods block on the disk.
-pub(super) struct SpanReader {
+pub(super) struct ReplaySpanReader {
     reader: JournalReader,
     through: u64,
     fill: usize,
@@ -28,7 +28,7 @@ pub(super) struct SpanReader {
     delivered: Checkpoint,
 }
 
-impl SpanReader {
+impl ReplaySpanReader {
     /// Opens the journal to read the changes from `from` to the end of `span`.
     ///
     /// # Errors
@@ -71,17 +71,17 @@ impl SpanReader {
         while !self.delivered.covers(&self.end) {
             let mut batch = ChangeBatch::unpooled();
             match self.reader.next(&mut batch, self.fill, self.through)? {
-                ReadOutcome::Run => {
+                JournalReadOutcome::Run => {
                     if let Some(part) = self.within(batch) {
                         self.delivered.advance(&part.partition, &part.reached());
                         return Ok(Some(part));
                     }
                 }
-                ReadOutcome::Note(JournalNote::Gap { at, why, lost }) => {
+                JournalReadOutcome::Note(JournalEventRecord::Gap { at, why, lost }) => {
                     self.refuse_gap(at, &why, &lost)?
                 }
-                ReadOutcome::Note(_) | ReadOutcome::Page(_) => {}
-                ReadOutcome::End | ReadOutcome::Torn(_) => {
+                JournalReadOutcome::Note(_) | JournalReadOutcome::Page(_) => {}
+                JournalReadOutcome::End | JournalReadOutcome::Torn(_) => {
                     let text = format!(
                         "cannot read the journal up to {}: it ends at {}",
                         self.end, self.delivered
@@ -155,11 +155,15 @@ fn gap_after(span: &ReplaySpan) -> Result<Option<Error>> {
         let Ok(mut reader) = reader else { continue };
         loop {
             match reader.next(&mut ChangeBatch::unpooled(), FILL, span.through)? {
-                ReadOutcome::Note(JournalNote::Gap { at, why, lost }) if lost.names(partition) => {
+                JournalReadOutcome::Note(JournalEventRecord::Gap { at, why, lost })
+                    if lost.names(partition) =>
+                {
                     return Ok(Some(gap(at, &why)));
                 }
-                ReadOutcome::Run | ReadOutcome::Page(_) | ReadOutcome::Note(_) => {}
-                ReadOutcome::End | ReadOutcome::Torn(_) => break,
+                JournalReadOutcome::Run
+                | JournalReadOutcome::Page(_)
+                | JournalReadOutcome::Note(_) => {}
+                JournalReadOutcome::End | JournalReadOutcome::Torn(_) => break,
             }
         }
     }
@@ -168,7 +172,7 @@ fn gap_after(span: &ReplaySpan) -> Result<Option<Error>> {
 
 /// A summary of the changes in a [`ReplaySpan`].
 #[derive(Clone, Debug, Default)]
-pub struct SpanSummary {
+pub struct ReplaySpanSummary {
     /// Number of changes.
     pub changes: u64,
     /// The earliest known commit time.
@@ -186,7 +190,7 @@ pub struct SpanSummary {
 /// # Errors
 /// PositionLost, when the span has a gap, or the journal does not reach back that far; Corrupt, when the span is
 /// damaged.
-pub fn survey(span: &ReplaySpan) -> Result<SpanSummary> {
+pub fn survey(span: &ReplaySpan) -> Result<ReplaySpanSummary> {
     match read(span) {
         Err(error) if error.kind() == ErrorKind::PositionLost => {
             Err(gap_after(span)?.unwrap_or(error))
@@ -195,11 +199,11 @@ pub fn survey(span: &ReplaySpan) -> Result<SpanSummary> {
     }
 }
 
-fn read(span: &ReplaySpan) -> Result<SpanSummary> {
-    let mut span_reader = SpanReader::open(span, span.begin.clone(), FILL)?;
-    let mut found = SpanSummary {
+fn read(span: &ReplaySpan) -> Result<ReplaySpanSummary> {
+    let mut span_reader = ReplaySpanReader::open(span, span.begin.clone(), FILL)?;
+    let mut found = ReplaySpanSummary {
         needs: span_reader.needs(),
-        ..SpanSummary::default()
+        ..ReplaySpanSummary::default()
     };
     while let Some(batch) = span_reader.next()? {
         found.changes += batch.len() as u64;

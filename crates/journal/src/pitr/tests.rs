@@ -4,12 +4,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use driftless_core::model::{
-    ChangeBatch, ChangeOp, PartitionId, Position, PositionStepping, SourceTable,
+    ChangeBatch, ChangeOp, PartitionId, Position, PositionDerivation, SourceTable,
 };
 use driftless_core::store::RowStore;
 use proptest::prelude::*;
 
-use super::span_reader::SpanReader;
+use super::span_reader::ReplaySpanReader;
 use super::*;
 use crate::faulty_disk::FaultyDisk;
 use crate::segment_reader::segments;
@@ -25,7 +25,7 @@ type Transaction = (i64, usize);
 /// has its own frame. A change's key is the number of its transaction.
 fn write(writer: &JournalWriter, first: u32, all: &[Transaction], cut: usize) {
     let mut batch = ChangeBatch::unpooled();
-    batch.begin(&partition(), spot(first), PositionStepping::Ordinal);
+    batch.begin(&partition(), spot(first), PositionDerivation::Ordinal);
     let table = Arc::default();
     for (number, (at, changes)) in (first..).zip(all) {
         for change in 0..*changes {
@@ -33,7 +33,7 @@ fn write(writer: &JournalWriter, first: u32, all: &[Transaction], cut: usize) {
                 let at = batch.reached();
                 append(writer, &batch);
                 batch = ChangeBatch::unpooled();
-                batch.begin(&partition(), at, PositionStepping::Ordinal);
+                batch.begin(&partition(), at, PositionDerivation::Ordinal);
             }
             let table = batch.table(&table);
             batch.push(
@@ -83,7 +83,8 @@ fn span(faulty: &FaultyDisk, begin: Checkpoint, end: Checkpoint) -> ReplaySpan {
 
 /// Returns the changes between `begin` and `end` as numbers of their transactions.
 fn given(faulty: &FaultyDisk, begin: Checkpoint, end: Checkpoint, fill: usize) -> Vec<u32> {
-    let mut span_reader = SpanReader::open(&span(faulty, begin.clone(), end), begin, fill).unwrap();
+    let mut span_reader =
+        ReplaySpanReader::open(&span(faulty, begin.clone(), end), begin, fill).unwrap();
     let mut all = Vec::new();
     while let Some(batch) = span_reader.next().unwrap() {
         all.extend(batch.rows().map(|row| {
@@ -147,7 +148,7 @@ fn end_is_the_last_transaction_boundary() {
     write(&writer, 0, &[(5, 2), (6, 0), (7, 1)], 2);
     assert_eq!(find(&faulty, &RecoveryTarget::End).at, at(spot(3)));
     let mut open_one = ChangeBatch::unpooled();
-    open_one.begin(&partition(), spot(3), PositionStepping::Ordinal);
+    open_one.begin(&partition(), spot(3), PositionDerivation::Ordinal);
     let table = open_one.table(&Arc::default());
     open_one.push(ChangeOp::Put, false, table, b"3", b"", 8);
     append(&writer, &open_one);
@@ -179,7 +180,7 @@ fn internal_tables_have_no_time_and_are_not_listed() {
     let faulty = FaultyDisk::default();
     let writer = open(&faulty, options(400, None));
     let mut batch = ChangeBatch::unpooled();
-    batch.begin(&partition(), spot(0), PositionStepping::Ordinal);
+    batch.begin(&partition(), spot(0), PositionDerivation::Ordinal);
     let own = batch.table(&Arc::default());
     let beside = batch.table(&Arc::new(SourceTable {
         name: "!beside".into(),
@@ -292,7 +293,7 @@ fn a_time_within_a_gap_falls_back_to_the_last_one_that_was_observed() {
     write(&writer, 0, &[(1, 1), (2, 1)], 1);
     writer
         .front()
-        .note(&crate::JournalNote::Observed(5), 9)
+        .note(&crate::JournalEventRecord::Observed(5), 9)
         .unwrap();
     writer.gap(&[partition()], "a restart", 9).unwrap();
     let later = put(&partition(), spot(10), 11, b"key", b"", 11);
@@ -393,7 +394,7 @@ fn with_pages(faulty: &FaultyDisk) -> JournalSnapshot {
         batch.begin(
             &PartitionId::new(format!("!snapshot/1/t{}", page / 3)),
             Position::Start,
-            PositionStepping::Key,
+            PositionDerivation::Key,
         );
         let table = batch.table(&name(page as usize / 3));
         for row in 0..5 {
@@ -424,7 +425,7 @@ async fn page(pages: &SnapshotStore, after: &Position, fill: usize) -> ChangeBat
     batch.begin(
         &PartitionId::new("!snapshot/1/.."),
         after.clone(),
-        PositionStepping::Key,
+        PositionDerivation::Key,
     );
     pages.scan(&range, after, batch, fill).await.unwrap()
 }
@@ -671,7 +672,7 @@ fn latest_time_of_a_point_is_not_that_of_a_later_change_in_its_frame() {
     let writer = open(&faulty, options(4_000, None));
     for (number, time) in [(0, 5), (1, 6), (2, 9)] {
         let mut batch = ChangeBatch::unpooled();
-        batch.begin(&partition(), spot(number), PositionStepping::Ordinal);
+        batch.begin(&partition(), spot(number), PositionDerivation::Ordinal);
         let table = batch.table(&Arc::default());
         batch.push(ChangeOp::Put, false, table, b"key", b"value", time);
         batch.resume_at(spot(number + 1));

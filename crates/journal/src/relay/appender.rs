@@ -21,12 +21,12 @@ use metrics::gauge;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use super::capture_hub::CaptureHub;
+use super::capture_hub::SharedCaptureState;
 use super::flusher::FlushThread;
 use crate::segment_reader::segments;
 use crate::{
-    EvictionPolicy, JournalDisk, JournalNote, JournalRetention, JournalWriter, ReaderCursor,
-    RetentionBlocker, RetentionPin, RetentionReport, SnapshotCoverage,
+    EvictionPolicy, JournalDisk, JournalEventRecord, JournalReaderCursor, JournalRetention,
+    JournalWriter, RetentionBlocker, RetentionHolder, RetentionReport, SnapshotTableCoverage,
 };
 
 /// LIMIT: if the disk is full, how long the appender waits before it retries the write.
@@ -60,7 +60,7 @@ pub(super) enum SnapshotStep {
     /// A roll-up of about this many bytes begins. The source was last scanned at this time.
     BeginRollUp(u64, UnixMicros),
     /// The tables of the snapshot that has just begun.
-    Cover(SnapshotCoverage),
+    Cover(SnapshotTableCoverage),
     /// A page of the snapshot with this number.
     Page(u64, ChangeBatch),
     /// Ends a snapshot: its number, the source's head, and whether the snapshot is complete.
@@ -89,7 +89,7 @@ pub(super) struct JournalAppender {
     pub(super) name: String,
     /// The destinations that read this journal.
     pub(super) sinks: Vec<String>,
-    pub(super) hub: Arc<CaptureHub>,
+    pub(super) hub: Arc<SharedCaptureState>,
     pub(super) writer: JournalWriter,
     /// Writes one group of frames to the disk while the appender fills the next group.
     pub(super) flusher: FlushThread,
@@ -106,7 +106,7 @@ pub(super) struct JournalAppender {
     /// When `tidy` ran last.
     pub(super) tidied: Instant,
     /// The readers and snapshots that keep the journal above its limits. The appender has already warned about these.
-    pub(super) reported: Vec<RetentionPin>,
+    pub(super) reported: Vec<RetentionHolder>,
     /// Bytes of pages in the current snapshot.
     pub(super) snapshot_bytes: u64,
     /// Bytes of snapshot pages that were written since the last check of free space.
@@ -114,7 +114,7 @@ pub(super) struct JournalAppender {
     pub(super) tidy_every: Duration,
 }
 
-fn describe(held: &RetentionPin) -> String {
+fn describe(held: &RetentionHolder) -> String {
     match &held.by {
         RetentionBlocker::Reader(name) => format!("pipeline {name}"),
         RetentionBlocker::Snapshot(number) => format!("snapshot {number}"),
@@ -305,7 +305,7 @@ impl JournalAppender {
                     .iter()
                     .any(|(name, sequence)| name == sink && *sequence >= oldest_ends)
             };
-            if ReaderCursor::of(&*self.disk, sink)?.is_none() && !known() {
+            if JournalReaderCursor::of(&*self.disk, sink)?.is_none() && !known() {
                 return Ok(done);
             }
         }
@@ -325,10 +325,12 @@ impl JournalAppender {
     }
 
     fn save_cursor(&self, name: &str, sequence: u64, moved: UnixMicros) -> Result<()> {
-        if ReaderCursor::of(&*self.disk, name)?.is_some_and(|known| known.sequence >= sequence) {
+        if JournalReaderCursor::of(&*self.disk, name)?
+            .is_some_and(|known| known.sequence >= sequence)
+        {
             return Ok(());
         }
-        ReaderCursor::new(name, sequence, moved).write(&*self.disk)
+        JournalReaderCursor::new(name, sequence, moved).write(&*self.disk)
     }
 
     /// Forgets each ended partition that the source no longer lists and no remaining frame mentions.
@@ -416,13 +418,13 @@ impl JournalAppender {
                 let snapshot = self.try_step(&SnapshotStep::Begin(self.writer.reached(), bytes))?;
                 self.writer
                     .front()
-                    .note(&JournalNote::RolledUp { scanned_at }, now)?;
+                    .note(&JournalEventRecord::RolledUp { scanned_at }, now)?;
                 Ok(snapshot)
             }
             SnapshotStep::Cover(coverage) => self
                 .writer
                 .front()
-                .note(&JournalNote::Covers(coverage.clone()), now),
+                .note(&JournalEventRecord::Covers(coverage.clone()), now),
             SnapshotStep::Page(snapshot, batch) => {
                 if self.unchecked_bytes >= ROOM_EVERY {
                     self.require_room(0)?;

@@ -11,9 +11,9 @@ use driftless_core::model::{Checkpoint, PartitionId};
 use driftless_core::source::{BoxedFuture, ChangeStream, Source};
 
 use super::appender::AppendRequest;
-use super::capture_hub::CaptureHub;
+use super::capture_hub::SharedCaptureState;
 use super::excluded_tables::{ExcludedTables, TableNames};
-use super::head_observer::HeadObserver;
+use super::head_observer::SourceHeadObserver;
 
 /// LIMIT: how often the capture requests the source's head, as a multiple of `TaskPeriods::tick`. It asks only while the
 /// journal tracks ended partitions. Once the head no longer lists such a partition, the journal may forget it.
@@ -24,10 +24,10 @@ const HEAD_EVERY: u32 = 10;
 pub(super) async fn run(
     source: Arc<dyn Source>,
     tail: Box<dyn ChangeStream>,
-    hub: Arc<CaptureHub>,
+    hub: Arc<SharedCaptureState>,
     requests: Sender<AppendRequest>,
     left_out: Arc<ExcludedTables>,
-    observer: Option<Arc<HeadObserver>>,
+    observer: Option<Arc<SourceHeadObserver>>,
     tick: Duration,
 ) {
     let observer = observer.as_deref();
@@ -50,10 +50,10 @@ async fn await_head(head_request: &mut Option<PendingHeadRequest<'_>>) -> Result
 async fn follow(
     source: &dyn Source,
     mut tail: Box<dyn ChangeStream>,
-    hub: &CaptureHub,
+    hub: &SharedCaptureState,
     requests: &Sender<AppendRequest>,
     left_out: &ExcludedTables,
-    observer: Option<&HeadObserver>,
+    observer: Option<&SourceHeadObserver>,
     tick: Duration,
 ) -> Result<()> {
     let mut releases = hub.releases();

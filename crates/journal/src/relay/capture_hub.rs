@@ -12,8 +12,8 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 
 use super::frame_index::FrameIndex;
-use super::recent_batches::{RecentBatchRing, RingLookup};
-use super::release_tracker::ReleaseTracker;
+use super::recent_batches::{BatchRingLookupResult, RecentBatchRing};
+use super::release_tracker::SourceReleaseTracker;
 use crate::JournalSnapshot;
 
 /// Returns a copy of `error` with the same fault, text and tables, so that several followers can fail with it.
@@ -38,8 +38,8 @@ impl SnapshotInvalidationFlag {
 }
 
 /// The shared state of one capture.
-pub(super) struct CaptureHub {
-    state: Mutex<HubState>,
+pub(super) struct SharedCaptureState {
+    state: Mutex<SharedCaptureStateInner>,
     /// Wakes the followers whenever the state changes.
     news: watch::Sender<u64>,
     /// The positions up to which the source may forget its history.
@@ -50,7 +50,7 @@ pub(super) struct CaptureHub {
     pub(super) cleared: SnapshotInvalidationFlag,
 }
 
-pub(super) struct HubState {
+pub(super) struct SharedCaptureStateInner {
     ring: RecentBatchRing,
     /// The journal's last durable frame.
     sequence: u64,
@@ -58,7 +58,7 @@ pub(super) struct HubState {
     reached: Checkpoint,
     /// For each partition, the last durable position at which no transaction was open, if one is known.
     closed: Checkpoint,
-    releases: ReleaseTracker,
+    releases: SourceReleaseTracker,
     /// Partitions that have ended in the journal and that the source no longer lists.
     unlisted: Vec<PartitionId>,
     index: FrameIndex,
@@ -74,7 +74,7 @@ pub(super) struct HubState {
     is_roll_up_requested: bool,
 }
 
-impl HubState {
+impl SharedCaptureStateInner {
     /// Drops ended partitions that the journal has forgotten.
     fn forget(&mut self) {
         let Self {
@@ -94,14 +94,14 @@ impl HubState {
     }
 }
 
-impl CaptureHub {
+impl SharedCaptureState {
     /// Creates a hub for a journal that ends at frame `sequence`, with its partitions at `reached`. The ring keeps up
     /// to `keep` durable batches.
     pub(super) fn new(
         keep: usize,
         sequence: u64,
         reached: &Checkpoint,
-        releases: ReleaseTracker,
+        releases: SourceReleaseTracker,
     ) -> Arc<Self> {
         let release = watch::Sender::new(releases.upto(reached));
         let mut index = FrameIndex::default();
@@ -118,7 +118,7 @@ impl CaptureHub {
         let paused = None;
         let stopped = false;
         let snapshot = None;
-        let state = HubState {
+        let state = SharedCaptureStateInner {
             ring,
             sequence,
             reached,
@@ -142,7 +142,7 @@ impl CaptureHub {
         })
     }
 
-    fn lock(&self) -> MutexGuard<'_, HubState> {
+    fn lock(&self) -> MutexGuard<'_, SharedCaptureStateInner> {
         self.state.lock()
     }
 
@@ -187,7 +187,7 @@ impl CaptureHub {
     /// tell. Also adds the journal's current end to the frame index, for later calls.
     pub(super) fn needs(&self) -> Vec<(String, u64)> {
         let mut state = self.lock();
-        let HubState {
+        let SharedCaptureStateInner {
             index,
             reached,
             sequence,
@@ -292,17 +292,17 @@ impl CaptureHub {
 
     /// Looks up the batch `number` in the ring. Fails if the capture has ended and the journal does not durably hold
     /// that batch.
-    pub(super) fn get(&self, number: u64) -> Result<RingLookup, Error> {
+    pub(super) fn get(&self, number: u64) -> Result<BatchRingLookupResult, Error> {
         let state = self.lock();
         // Return only what the journal holds, so that no destination is ahead of it. After a restart, the source sends
         // again what the journal lacks, perhaps in other transactions, with newer rows and other positions.
         let slot = if number <= state.ring.durable() {
             state.ring.get(number)
         } else {
-            RingLookup::Coming
+            BatchRingLookupResult::Coming
         };
         match (slot, &state.end) {
-            (RingLookup::Coming, Some(end)) => Err(copy_of(end)),
+            (BatchRingLookupResult::Coming, Some(end)) => Err(copy_of(end)),
             (slot, _) => Ok(slot),
         }
     }
@@ -317,7 +317,10 @@ impl CaptureHub {
     ///
     /// # Errors
     /// Why the capture has ended.
-    pub(super) async fn wait<T>(&self, look: impl Fn(&HubState) -> Option<T>) -> Result<T, Error> {
+    pub(super) async fn wait<T>(
+        &self,
+        look: impl Fn(&SharedCaptureStateInner) -> Option<T>,
+    ) -> Result<T, Error> {
         let mut news = self.news();
         loop {
             news.mark_unchanged();
@@ -408,7 +411,7 @@ impl CaptureHub {
         self.lock().changes = 0;
     }
 
-    /// Replaces the snapshot that [`CaptureHub::snapshot`] returns.
+    /// Replaces the snapshot that [`SharedCaptureState::snapshot`] returns.
     pub(super) fn set_snapshot(&self, snapshot: Option<JournalSnapshot>) {
         let mut state = self.lock();
         state.snapshot = snapshot;

@@ -6,13 +6,13 @@
 //! the source allows, because destinations that connect later may need all changes.
 
 use driftless_core::error::{Error, ErrorKind, Result};
-use driftless_core::model::{ChangeBatch, Checkpoint, PartitionId, Position, PositionStepping};
+use driftless_core::model::{ChangeBatch, Checkpoint, PartitionId, Position, PositionDerivation};
 use driftless_core::source::{BoxedFuture, ChangeStream};
 
 use super::capture_hub::copy_of;
 use super::{JournalRelay, RunningCapture, blocking};
 use crate::crash_recovery::ASIDE;
-use crate::{JournalNote, JournalSnapshot, JournalWriter};
+use crate::{JournalEventRecord, JournalSnapshot, JournalWriter};
 
 /// The caller that needs a capture. It determines where the capture begins after a gap, or in an empty journal.
 #[derive(Clone, Copy)]
@@ -81,7 +81,7 @@ impl JournalRelay {
                     if error.kind().is_recoverable()
                         && matches!(requester, CaptureRequester::Follower(..)) =>
                 {
-                    return self.begin(writer, snapshot, Box::new(FailedTail(error)));
+                    return self.begin(writer, snapshot, Box::new(FailingChangeStream(error)));
                 }
                 Err(error) => return Err(error),
             }
@@ -125,7 +125,7 @@ impl JournalRelay {
             {
                 writer
                     .front()
-                    .note(&JournalNote::Observed(until), (self.settings.now)())?;
+                    .note(&JournalEventRecord::Observed(until), (self.settings.now)())?;
             }
             writer.gap(&partitions(&reached), &why, (self.settings.now)())?;
             // A snapshot from before the gap cannot restore anything after it.
@@ -206,7 +206,7 @@ impl JournalRelay {
                 .filter(|(_, position)| **position != Position::End)
             {
                 let mut batch = ChangeBatch::unpooled();
-                batch.begin(partition, position.clone(), PositionStepping::Ordinal);
+                batch.begin(partition, position.clone(), PositionDerivation::Ordinal);
                 batch.resume_at(position.clone());
                 writer.append(&batch, now)?;
             }
@@ -235,9 +235,9 @@ fn partitions(checkpoint: &Checkpoint) -> Vec<PartitionId> {
 }
 
 /// The tail of a source that does not answer: fails at once, with the reason.
-struct FailedTail(Error);
+struct FailingChangeStream(Error);
 
-impl ChangeStream for FailedTail {
+impl ChangeStream for FailingChangeStream {
     fn next(&mut self) -> BoxedFuture<'_, ChangeBatch> {
         Box::pin(async { Err(copy_of(&self.0)) })
     }

@@ -12,7 +12,7 @@ use super::snapshot_tests::{fixed, notes, whole};
 use super::tests::{Numbers, at, pool, settings, stream, take_batch, until};
 use super::*;
 use crate::faulty_disk::FaultyDisk;
-use crate::{EvictionPolicy, ReaderCursor};
+use crate::{EvictionPolicy, JournalReaderCursor};
 
 /// Bytes of a page of [`heap`].
 const PAGE: usize = 512 << 10;
@@ -86,7 +86,10 @@ async fn full_disk_frees_only_segments_that_no_sink_needs() {
     .await;
     for name in ["a", "b"] {
         assert!(
-            !ReaderCursor::of(&disk, name).unwrap().unwrap().outrun,
+            !JournalReaderCursor::of(&disk, name)
+                .unwrap()
+                .unwrap()
+                .outrun,
             "{name} must not lose the segments that it still needs"
         );
     }

@@ -3,7 +3,7 @@
 //! If the source blames tables, the next capture continues without them. Once it has passed a newer head, it ends, and
 //! the capture after it has them again.
 //!
-//! Invariant: each such step is a gap of the history, followed by a [`JournalNote::Continued`](crate::JournalNote::Continued). Only
+//! Invariant: each such step is a gap of the history, followed by a [`JournalEventRecord::Continued`](crate::JournalEventRecord::Continued). Only
 //! followers read across it, and those that want one of its tables fail with that table.
 
 use std::collections::BTreeSet;
@@ -11,11 +11,11 @@ use std::time::Duration;
 
 use driftless_core::batch_pool::BatchPool;
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Checkpoint, CheckpointEntry, Position};
+use driftless_core::model::{Checkpoint, CheckpointMarker, Position};
 use driftless_core::source::{ChangeStream, Source};
 use parking_lot::Mutex;
 
-use super::capture_hub::CaptureHub;
+use super::capture_hub::SharedCaptureState;
 
 /// The names of tables.
 pub(super) type TableNames = BTreeSet<String>;
@@ -64,7 +64,7 @@ impl ExcludedTables {
                 ));
             }
             next.iter().for_each(|name| {
-                without.advance(&CheckpointEntry::Stale(name).id(), &Position::End)
+                without.advance(&CheckpointMarker::Stale(name).id(), &Position::End)
             });
             match source.tail(&without, pool).await {
                 Err(error) if self.blame(&error) => {}
@@ -87,7 +87,7 @@ impl ExcludedTables {
     pub(super) async fn returning(
         &self,
         source: &dyn Source,
-        hub: &CaptureHub,
+        hub: &SharedCaptureState,
         tick: Duration,
     ) -> TableNames {
         if self.now.lock().is_empty() {

@@ -14,51 +14,56 @@ use driftless_core::source::{BoxedFuture, ChangeStream};
 use tokio::sync::watch;
 use tokio::task::{JoinError, JoinHandle};
 
-use super::capture_hub::CaptureHub;
+use super::capture_hub::SharedCaptureState;
 use super::excluded_tables::TableNames;
-use super::joined_runs::RunJoiner;
-use super::recent_batches::RingLookup;
+use super::joined_runs::BacklogBatchJoiner;
+use super::recent_batches::BatchRingLookupResult;
 use super::{JournalRelay, blocking};
-use crate::reader::ReaderBookmark;
+use crate::reader::JournalReaderBookmark;
 use crate::{
-    JournalDisk, JournalKeyring, JournalNote, JournalReader, PositionAlias, ReadOutcome, aliases,
+    JournalDisk, JournalEventRecord, JournalKeyring, JournalReadOutcome, JournalReader,
+    PositionAlias, aliases,
 };
 
 /// Where the next batch comes from.
-enum ReadFrom {
+enum NextBatchOrigin {
     /// From the ring, where the batch has this number.
     Memory(u64),
     /// From the journal.
-    Disk(Box<FollowerCatchUp>),
+    Disk(Box<FollowerCatchUpState>),
     /// No batch can be read now: a read of the journal is in progress, or an error has occurred.
     Nowhere,
 }
 
 /// The state of a follower that is behind. The follower reads the journal up to the frame number `through`. After that,
 /// it reads the ring, starting at the batch number `then`.
-struct FollowerCatchUp {
+struct FollowerCatchUpState {
     reader: JournalReader,
     /// `None` with aliases, which apply to the beginning of a batch.
-    joiner: Option<RunJoiner>,
+    joiner: Option<BacklogBatchJoiner>,
     through: u64,
     then: u64,
 }
 
 /// A running read of one batch from the journal.
-type JournalReadTask = JoinHandle<(Box<FollowerCatchUp>, ChangeBatch, Result<ReadOutcome>)>;
+type JournalReadTask = JoinHandle<(
+    Box<FollowerCatchUpState>,
+    ChangeBatch,
+    Result<JournalReadOutcome>,
+)>;
 
 /// A running search of the journal for the first change that the follower has not returned yet.
-type JournalSeekTask = JoinHandle<Result<Box<FollowerCatchUp>>>;
+type JournalSeekTask = JoinHandle<Result<Box<FollowerCatchUpState>>>;
 
 /// The tail of one destination. All followers of a relay share one capture, so the source is read only once.
 pub(super) struct JournalFollower {
-    hub: Arc<CaptureHub>,
+    hub: Arc<SharedCaptureState>,
     news: watch::Receiver<u64>,
     name: String,
     pool: BatchPool,
     disk: Arc<dyn JournalDisk>,
     keys: JournalKeyring,
-    read_from: ReadFrom,
+    read_from: NextBatchOrigin,
     reading: Option<JournalReadTask>,
     /// The running search for the next change in the journal. If the caller drops the future of `next`, the next call
     /// waits for the same search. If each call started over, the search might never finish.
@@ -69,7 +74,7 @@ pub(super) struct JournalFollower {
     /// destination once read the source directly; see [`PositionAlias`].
     aliases: Vec<PositionAlias>,
     /// Where the follower last stopped reading the journal. If the follower falls behind again, the search starts here.
-    resume_point: Option<ReaderBookmark>,
+    resume_point: Option<JournalReaderBookmark>,
     /// The tables whose changes the destination does not expect.
     stale: TableNames,
 }
@@ -81,7 +86,7 @@ impl JournalFollower {
     /// PositionLost, when the journal does not reach back to `from`, or ends before it.
     pub(super) async fn new(
         relay: &JournalRelay,
-        hub: &Arc<CaptureHub>,
+        hub: &Arc<SharedCaptureState>,
         name: &str,
         pool: &BatchPool,
         from: &Checkpoint,
@@ -95,7 +100,7 @@ impl JournalFollower {
             pool: pool.clone(),
             disk: relay.disk()?,
             keys: relay.settings.keys.clone(),
-            read_from: ReadFrom::Nowhere,
+            read_from: NextBatchOrigin::Nowhere,
             reading: None,
             opening: None,
             delivered: from.clone(),
@@ -119,7 +124,7 @@ impl JournalFollower {
         relay
             .register((name, from), Some(catch_up.reader.needs()))
             .await?;
-        follower.read_from = ReadFrom::Disk(catch_up);
+        follower.read_from = NextBatchOrigin::Disk(catch_up);
         Ok(follower)
     }
 
@@ -131,20 +136,20 @@ impl JournalFollower {
             if let Some(opening) = self.opening.as_mut() {
                 let ended = opening.await;
                 self.opening = None;
-                self.read_from = ReadFrom::Disk(opened(ended)?);
+                self.read_from = NextBatchOrigin::Disk(opened(ended)?);
             }
             match self.read_from {
-                ReadFrom::Memory(number) => {
+                NextBatchOrigin::Memory(number) => {
                     if let Some(batch) = self.read_ring(number).await? {
                         return Ok(batch);
                     }
                 }
-                ReadFrom::Disk(_) => {
+                NextBatchOrigin::Disk(_) => {
                     // If this call is dropped while it waits for an empty batch, the follower keeps its position.
                     let batch = self.pool.take().await;
                     self.start_read(batch);
                 }
-                ReadFrom::Nowhere => {
+                NextBatchOrigin::Nowhere => {
                     return Err(Error::bug(
                         "cannot read the journal: an earlier read failed",
                     ));
@@ -158,18 +163,18 @@ impl JournalFollower {
     async fn read_ring(&mut self, number: u64) -> Result<Option<ChangeBatch>> {
         self.news.mark_unchanged();
         match self.hub.get(number)? {
-            RingLookup::Here(batch) => {
+            BatchRingLookupResult::Here(batch) => {
                 let mut own = self.pool.take().await;
                 own.copy_from(&batch);
-                self.read_from = ReadFrom::Memory(number + 1);
+                self.read_from = NextBatchOrigin::Memory(number + 1);
                 self.track(&mut own)?;
                 Ok(Some(own))
             }
-            RingLookup::Gone => {
+            BatchRingLookupResult::Gone => {
                 self.opening = Some(self.start_seek());
                 Ok(None)
             }
-            RingLookup::Coming => {
+            BatchRingLookupResult::Coming => {
                 let gone = |_| Error::bug("cannot read the journal: its shared state was dropped");
                 self.news.changed().await.map_err(gone)?;
                 Ok(None)
@@ -180,14 +185,14 @@ impl JournalFollower {
     /// Starts to read the next changes from the journal into `batch`, on a thread where waiting for the disk blocks no
     /// other task.
     fn start_read(&mut self, mut batch: ChangeBatch) {
-        let ReadFrom::Disk(mut catch_up) =
-            std::mem::replace(&mut self.read_from, ReadFrom::Nowhere)
+        let NextBatchOrigin::Disk(mut catch_up) =
+            std::mem::replace(&mut self.read_from, NextBatchOrigin::Nowhere)
         else {
             return;
         };
         let fill = self.pool.batch_bytes();
         self.reading = Some(tokio::task::spawn_blocking(move || {
-            let FollowerCatchUp {
+            let FollowerCatchUpState {
                 reader,
                 joiner,
                 through,
@@ -222,14 +227,14 @@ impl JournalFollower {
             return Ok(None);
         }
         match fetched.map_err(damage_as_gap)? {
-            ReadOutcome::Run => {
+            JournalReadOutcome::Run => {
                 self.hub
                     .note_progress(catch_up.reader.reached(), catch_up.reader.needs());
-                self.read_from = ReadFrom::Disk(catch_up);
+                self.read_from = NextBatchOrigin::Disk(catch_up);
                 self.track(&mut batch)?;
                 Ok(Some(batch))
             }
-            ReadOutcome::Note(JournalNote::Continued { without, .. })
+            JournalReadOutcome::Note(JournalEventRecord::Continued { without, .. })
                 if without.iter().any(|name| !self.stale.contains(name)) =>
             {
                 let lacking = without
@@ -242,25 +247,25 @@ impl JournalFollower {
             }
             // Skip snapshot pages and notes. If this destination lacks changes because of a gap, `self.track` fails at
             // the next batch.
-            ReadOutcome::Page(_) | ReadOutcome::Note(_) => {
-                self.read_from = ReadFrom::Disk(catch_up);
+            JournalReadOutcome::Page(_) | JournalReadOutcome::Note(_) => {
+                self.read_from = NextBatchOrigin::Disk(catch_up);
                 Ok(None)
             }
-            ReadOutcome::End => {
+            JournalReadOutcome::End => {
                 let (last, through) = self.hub.durable();
                 self.read_from = if through > catch_up.through {
-                    ReadFrom::Disk(Box::new(FollowerCatchUp {
+                    NextBatchOrigin::Disk(Box::new(FollowerCatchUpState {
                         through,
                         then: last + 1,
                         ..*catch_up
                     }))
                 } else {
                     self.resume_point = catch_up.reader.resume_point().or(self.resume_point.take());
-                    ReadFrom::Memory(catch_up.then)
+                    NextBatchOrigin::Memory(catch_up.then)
                 };
                 Ok(None)
             }
-            ReadOutcome::Torn(cut) => Err(damage_as_gap(cut.into_error())),
+            JournalReadOutcome::Torn(cut) => Err(damage_as_gap(cut.into_error())),
         }
     }
 
@@ -274,7 +279,7 @@ impl JournalFollower {
         let partition = &batch.partition;
         let delivered = self.delivered.get(&batch.partition);
         if batch.base() > delivered {
-            self.read_from = ReadFrom::Nowhere;
+            self.read_from = NextBatchOrigin::Nowhere;
             let base = batch.base();
             return Err(Error::position_lost(format!(
                 "cannot read the journal from {partition} {delivered}: the changes before {base} are missing"
@@ -291,11 +296,11 @@ impl JournalFollower {
         let keys = self.keys.clone();
         let delivered = self.delivered.clone();
         let resume_point = self.resume_point.clone();
-        let joiner = self.aliases.is_empty().then(RunJoiner::default);
+        let joiner = self.aliases.is_empty().then(BacklogBatchJoiner::default);
         tokio::task::spawn_blocking(move || {
             let reader =
                 JournalReader::at_checkpoint_near(disk, keys, &delivered, resume_point.as_ref())?;
-            Ok(Box::new(FollowerCatchUp {
+            Ok(Box::new(FollowerCatchUpState {
                 reader,
                 joiner,
                 through,
@@ -305,7 +310,9 @@ impl JournalFollower {
     }
 }
 
-fn opened(ended: Result<Result<Box<FollowerCatchUp>>, JoinError>) -> Result<Box<FollowerCatchUp>> {
+fn opened(
+    ended: Result<Result<Box<FollowerCatchUpState>>, JoinError>,
+) -> Result<Box<FollowerCatchUpState>> {
     ended
         .map_err(|_| Error::bug("cannot open the journal for reading: the task has panicked"))?
         .map_err(damage_as_gap)

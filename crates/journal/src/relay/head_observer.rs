@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use driftless_core::model::{ChangeBatch, Checkpoint, UnixMicros};
-use driftless_core::source::{CaptureProfile, CompletenessEvidence, Source};
+use driftless_core::source::{CompletenessEvidence, PollingCaptureProfile, Source};
 use driftless_core::timing::TaskPeriods;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -19,12 +19,12 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 use super::RelaySettings;
-use super::capture_hub::CaptureHub;
+use super::capture_hub::SharedCaptureState;
 
 /// Keeps the observations of a journal, also across restarts.
-pub trait ObservationLog: Send + Sync {
+pub trait HeadObservationLog: Send + Sync {
     /// Takes each observation. They may come in any order.
-    fn note(&self, observation: HeadObservation);
+    fn note(&self, observation: SourceHeadObservation);
 
     /// Whether the changes have the times at which they were read. Only then are there pauses.
     fn lacks_commit_times(&self) -> bool;
@@ -32,13 +32,13 @@ pub trait ObservationLog: Send + Sync {
     /// Takes the news that a pause has begun, after a change that was read at `latest`.
     fn note_pause(&self, latest: UnixMicros);
 
-    /// Returns the latest [`HeadObservation::complete`].
+    /// Returns the latest [`SourceHeadObservation::complete`].
     fn complete(&self) -> Option<UnixMicros>;
 }
 
 /// The news that a journal has reached a head of its source.
 #[derive(Clone, Copy, Debug)]
-pub struct HeadObservation {
+pub struct SourceHeadObservation {
     /// Up to this time, the journal durably has every change since its last gap.
     pub complete: UnixMicros,
     /// Whether it is the first since the capture was stopped, cut off or far behind.
@@ -67,19 +67,19 @@ impl CapturePause {
     }
 }
 
-pub(super) struct HeadObserver {
+pub(super) struct SourceHeadObserver {
     source: Arc<dyn Source>,
     /// The newest head that the journal may not have reached, and when it was asked for.
     heads: watch::Sender<Option<(UnixMicros, Checkpoint)>>,
-    log: Arc<dyn ObservationLog>,
-    contact: Mutex<SourceContact>,
+    log: Arc<dyn HeadObservationLog>,
+    contact: Mutex<LastSourceContact>,
     now: fn() -> UnixMicros,
     periods: TaskPeriods,
 }
 
 /// What the running capture has last heard of its source.
 #[derive(Default)]
-struct SourceContact {
+struct LastSourceContact {
     /// The last time that it has observed; `None` in a pause.
     observed: Option<UnixMicros>,
     /// When the last pause was noticed. An earlier head may lack the late changes, and so cannot end it.
@@ -90,7 +90,7 @@ struct SourceContact {
     reconnections: u64,
 }
 
-impl HeadObserver {
+impl SourceHeadObserver {
     pub(super) fn of(source: &Arc<dyn Source>, settings: &RelaySettings) -> Option<Arc<Self>> {
         Some(Arc::new(Self {
             source: Arc::clone(source),
@@ -143,7 +143,7 @@ impl HeadObserver {
             + self
                 .source
                 .feed()
-                .map(CaptureProfile::delay)
+                .map(PollingCaptureProfile::delay)
                 .unwrap_or_default();
         let is_long_ago = |observed: UnixMicros| {
             Duration::from_micros((self.now)().abs_diff(observed)) > 2 * usual
@@ -156,11 +156,11 @@ impl HeadObserver {
         contact.latest = batch.row(batch.len() - 1).at;
     }
 
-    fn has_reconnected(&self, contact: &SourceContact) -> bool {
+    fn has_reconnected(&self, contact: &LastSourceContact) -> bool {
         self.source.reconnections() != contact.reconnections
     }
 
-    fn begin_pause(&self, contact: &mut SourceContact) {
+    fn begin_pause(&self, contact: &mut LastSourceContact) {
         if self.log.lacks_commit_times() {
             contact.observed = None;
             contact.reconnections = self.source.reconnections();
@@ -170,7 +170,7 @@ impl HeadObserver {
     }
 
     /// Observes the capture of `hub` until that ends.
-    pub(super) fn start(self: &Arc<Self>, hub: &Arc<CaptureHub>) -> JoinHandle<()> {
+    pub(super) fn start(self: &Arc<Self>, hub: &Arc<SharedCaptureState>) -> JoinHandle<()> {
         let observer = Arc::clone(self);
         let hub = Arc::clone(hub);
         let mut heads = self.heads.subscribe();
@@ -202,7 +202,7 @@ impl HeadObserver {
 
         let is_paused = contact.observed.is_none() && self.log.lacks_commit_times();
         let ends_pause = is_paused && complete >= contact.paused_at;
-        self.log.note(HeadObservation {
+        self.log.note(SourceHeadObservation {
             complete,
             ends_pause,
         });

@@ -5,7 +5,7 @@
 //! lacks those new changes. So when the relay detects the loss, it invalidates all registered readers before it records
 //! the gap. Each reader's file stores the `invalidated` flag, so the flag survives a restart.
 //!
-//! Invariant: after the gap, an invalidated reader may resume only at a checkpoint in [`ValidStarts`].
+//! Invariant: after the gap, an invalidated reader may resume only at a checkpoint in [`ValidResumeCheckpoints`].
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use driftless_core::model::Checkpoint;
 use parking_lot::Mutex;
 
 use super::{JournalRelay, blocking};
-use crate::ReaderCursor;
+use crate::JournalReaderCursor;
 
 /// A destination: the name of its stream, and its checkpoint.
 pub(super) type DestinationCheckpoint<'a> = (&'a str, &'a Checkpoint);
@@ -23,16 +23,16 @@ pub(super) type DestinationCheckpoint<'a> = (&'a str, &'a Checkpoint);
 /// The checkpoint at which each stream may resume after the last gap. Each is known to be in the source's current
 /// history: either the relay has returned it as a pin, or the source has accepted it as the start of a tail.
 #[derive(Clone, Default)]
-pub(super) struct ValidStarts(Arc<Mutex<HashMap<String, Checkpoint>>>);
+pub(super) struct ValidResumeCheckpoints(Arc<Mutex<HashMap<String, Checkpoint>>>);
 
-impl ValidStarts {
+impl ValidResumeCheckpoints {
     /// Allows the stream `name` to resume at `start`.
     pub(super) fn allow(&self, name: &str, start: &Checkpoint) {
         self.0.lock().insert(name.to_owned(), start.tail());
     }
 
     /// Checks that `reader` may resume at `from`. An invalidated reader may resume only at its listed checkpoint.
-    fn check(&self, reader: Option<&ReaderCursor>, from: &Checkpoint) -> Result<()> {
+    fn check(&self, reader: Option<&JournalReaderCursor>, from: &Checkpoint) -> Result<()> {
         let Some(reader) = reader.filter(|reader| reader.invalidated) else {
             return Ok(());
         };
@@ -68,10 +68,10 @@ impl JournalRelay {
         let except = except.map(|(name, _)| name.to_owned());
         blocking("mark the journal's readers after a gap", move || {
             let _alone = cursor_lock.lock();
-            let mut readers = ReaderCursor::all(&*disk)?;
+            let mut readers = JournalReaderCursor::all(&*disk)?;
             readers.retain(|reader| Some(&reader.name) != except.as_ref());
             readers.into_iter().try_for_each(|reader| {
-                ReaderCursor {
+                JournalReaderCursor {
                     invalidated: true,
                     ..reader
                 }
@@ -93,7 +93,8 @@ impl JournalRelay {
         let disk = self.disk()?;
         let name = name.to_owned();
         let from = from.clone();
-        let check = move || valid_starts.check(ReaderCursor::of(&*disk, &name)?.as_ref(), &from);
+        let check =
+            move || valid_starts.check(JournalReaderCursor::of(&*disk, &name)?.as_ref(), &from);
         blocking("find a reader of the journal", check).await
     }
 
@@ -115,13 +116,13 @@ impl JournalRelay {
         let from = from.clone();
         blocking("register with the journal", move || {
             let _alone = cursor_lock.lock();
-            let reader = ReaderCursor::of(&*disk, &name)?;
+            let reader = JournalReaderCursor::of(&*disk, &name)?;
             valid_starts.check(reader.as_ref(), &from)?;
             if needs.is_none() && reader.is_some_and(|reader| !reader.outrun && !reader.invalidated)
             {
                 return Ok(());
             }
-            ReaderCursor::new(name, needs.unwrap_or(0), 0).write(&*disk)
+            JournalReaderCursor::new(name, needs.unwrap_or(0), 0).write(&*disk)
         })
         .await
     }

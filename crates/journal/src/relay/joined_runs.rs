@@ -3,23 +3,23 @@
 //! A pipeline has a fixed number of batches. With one frame in each, its commits would be a quarter of their size.
 
 use driftless_core::error::Result;
-use driftless_core::model::{ChangeBatch, PositionStepping};
+use driftless_core::model::{ChangeBatch, PositionDerivation};
 
-use crate::{JournalReader, ReadOutcome};
+use crate::{JournalReadOutcome, JournalReader};
 
 /// LIMIT: whole transactions with fewer bytes are no part of a backlog, and stay as they were captured.
 const BACKLOG_BYTES: usize = 64 << 10;
 
 /// What was read beyond the last batch.
 #[derive(Default)]
-pub(super) struct RunJoiner {
-    fetched: Option<Result<ReadOutcome>>,
+pub(super) struct BacklogBatchJoiner {
+    fetched: Option<Result<JournalReadOutcome>>,
     next: ChangeBatch,
     /// Whether the last batch was full. The next one then begins with the rest of a run, however small.
     was_full: bool,
 }
 
-impl RunJoiner {
+impl BacklogBatchJoiner {
     /// Like [`JournalReader::next`]. `through` must stay the same until this has returned the end.
     pub(super) fn next(
         &mut self,
@@ -27,20 +27,20 @@ impl RunJoiner {
         batch: &mut ChangeBatch,
         fill: usize,
         through: u64,
-    ) -> Result<ReadOutcome> {
+    ) -> Result<JournalReadOutcome> {
         let fetched = match self.fetched.take() {
             Some(fetched) => fetched.inspect(|_| batch.copy_from(&self.next))?,
             None => reader.next(batch, fill, through)?,
         };
 
         let is_cut = |batch: &ChangeBatch| batch.is_open() || batch.bytes() >= BACKLOG_BYTES;
-        while fetched == ReadOutcome::Run
+        while fetched == JournalReadOutcome::Run
             && batch.bytes() < fill
             && (self.was_full || is_cut(batch))
         {
             self.next.clear();
             match reader.next(&mut self.next, fill - batch.bytes(), through) {
-                Ok(ReadOutcome::Run) if self.continues(batch) => batch.append(&self.next),
+                Ok(JournalReadOutcome::Run) if self.continues(batch) => batch.append(&self.next),
                 other => {
                     self.fetched = Some(other);
                     break;
@@ -53,7 +53,7 @@ impl RunJoiner {
 
     fn continues(&self, batch: &ChangeBatch) -> bool {
         self.next.partition == batch.partition
-            && [batch.steps, self.next.steps] == [PositionStepping::Ordinal; 2]
+            && [batch.steps, self.next.steps] == [PositionDerivation::Ordinal; 2]
             && *self.next.base() == batch.reached()
     }
 }
@@ -65,7 +65,7 @@ mod tests {
     use driftless_core::model::{ChangeOp, PartitionId, Position};
 
     use super::*;
-    use crate::{JournalDisk, JournalKeyring, JournalOptions, JournalWriter, LocalDisk};
+    use crate::{JournalDisk, JournalKeyring, JournalOptions, JournalWriter, LocalJournalDisk};
 
     /// Returns what a lane sees of `batches`: each change with its position, and the end of each transaction.
     fn changes(batches: &[ChangeBatch]) -> Vec<(PartitionId, Position, Vec<u8>)> {
@@ -89,7 +89,7 @@ mod tests {
     fn a_backlog_comes_in_full_batches_with_the_positions_that_it_had() {
         let folder = tempfile::tempdir().unwrap();
         let disk: Arc<dyn JournalDisk> =
-            Arc::new(LocalDisk::own(&folder.path().join("journal")).unwrap());
+            Arc::new(LocalJournalDisk::own(&folder.path().join("journal")).unwrap());
         let (writer, _) =
             JournalWriter::open(Arc::clone(&disk), JournalOptions::new("test")).unwrap();
 
@@ -98,7 +98,7 @@ mod tests {
             batch.begin(
                 &PartitionId::new(partition),
                 Position::Start,
-                PositionStepping::Ordinal,
+                PositionDerivation::Ordinal,
             );
             let table = batch.table(&Arc::default());
             for n in 1..=1_500_u32 {
@@ -120,7 +120,7 @@ mod tests {
         writer.close().unwrap();
 
         let mut reader = JournalReader::at_beginning(disk, JournalKeyring::default()).unwrap();
-        let mut joiner = RunJoiner::default();
+        let mut joiner = BacklogBatchJoiner::default();
         let mut read = Vec::new();
         loop {
             let mut batch = ChangeBatch::unpooled();
@@ -128,8 +128,8 @@ mod tests {
                 .next(&mut reader, &mut batch, 1 << 20, u64::MAX)
                 .unwrap()
             {
-                ReadOutcome::Run => read.push(batch),
-                ReadOutcome::End => break,
+                JournalReadOutcome::Run => read.push(batch),
+                JournalReadOutcome::End => break,
                 _ => {}
             }
         }

@@ -55,25 +55,25 @@ use driftless_core::batch_pool::BatchPool;
 use driftless_core::error::{Error, ErrorKind, Result};
 use driftless_core::model::{Checkpoint, UnixMicros};
 use driftless_core::source::{
-    BoxedFuture, CaptureProfile, ChangeStream, CompletenessEvidence, Source,
+    BoxedFuture, ChangeStream, CompletenessEvidence, PollingCaptureProfile, Source,
 };
 use driftless_core::timing::TaskPeriods;
 use tokio::sync::{Mutex, Notify};
 use tokio::task::JoinHandle;
 
 use self::appender::{AppendRequest, GroupCommit, JournalAppender};
-use self::capture_hub::CaptureHub;
+use self::capture_hub::SharedCaptureState;
 use self::capture_start::CaptureRequester;
 use self::excluded_tables::ExcludedTables;
 use self::flusher::FlushThread;
 use self::follower::JournalFollower;
-use self::head_observer::HeadObserver;
-pub use self::head_observer::{CapturePause, HeadObservation, ObservationLog};
-use self::invalidation::ValidStarts;
+use self::head_observer::SourceHeadObserver;
+pub use self::head_observer::{CapturePause, HeadObservationLog, SourceHeadObservation};
+use self::invalidation::ValidResumeCheckpoints;
 pub use self::release_tracker::AckPolicy;
-use self::release_tracker::ReleaseTracker;
+use self::release_tracker::SourceReleaseTracker;
 pub use self::snapshot::SnapshotSettings;
-use self::snapshot::{RollUps, SnapshotTaker};
+use self::snapshot::{RollUpSettings, SnapshotTaker};
 use crate::{
     JournalDisk, JournalKeyring, JournalOptions, JournalRetention, JournalSnapshot, JournalWriter,
     unbroken,
@@ -103,7 +103,7 @@ pub struct RelaySettings {
     /// Whether the capture goes on without the tables that an error [blames](Error::in_tables), and takes them back later.
     pub isolates_tables: bool,
     /// Learns up to when the journal is complete. With it, the source is asked about every `TaskPeriods::backup`.
-    pub observations: Option<Arc<dyn ObservationLog>>,
+    pub observations: Option<Arc<dyn HeadObservationLog>>,
     /// Returns the time, in microseconds since 1970.
     pub now: fn() -> UnixMicros,
     /// How often the relay tidies the journal, checks the source and retries.
@@ -119,12 +119,12 @@ pub struct JournalRelay {
     stopping: Notify,
     disk: OnceLock<Arc<dyn JournalDisk>>,
     /// The shared state of the last capture, even after that capture has ended; `None` after [`JournalRelay::stop`].
-    hub: parking_lot::Mutex<Option<Arc<CaptureHub>>>,
+    hub: parking_lot::Mutex<Option<Arc<SharedCaptureState>>>,
     /// Locked while the file of a registered reader is replaced. Two callers at once would overwrite each other's
     /// temporary file.
     cursor_lock: Arc<parking_lot::Mutex<()>>,
-    valid_starts: ValidStarts,
-    observer: Option<Arc<HeadObserver>>,
+    valid_starts: ValidResumeCheckpoints,
+    observer: Option<Arc<SourceHeadObserver>>,
     left_out: Arc<ExcludedTables>,
     /// The snapshot position at which a capture has just begun.
     fresh_position: parking_lot::Mutex<Option<Checkpoint>>,
@@ -133,7 +133,7 @@ pub struct JournalRelay {
 }
 
 struct RunningCapture {
-    hub: Arc<CaptureHub>,
+    hub: Arc<SharedCaptureState>,
     capture: JoinHandle<()>,
     snapshots: Option<JoinHandle<()>>,
     observer: Option<JoinHandle<()>>,
@@ -166,7 +166,7 @@ impl JournalRelay {
     /// starts the capture.
     pub fn new(source: Arc<dyn Source>, settings: RelaySettings) -> Arc<Self> {
         Arc::new(Self {
-            observer: HeadObserver::of(&source, &settings),
+            observer: SourceHeadObserver::of(&source, &settings),
             source,
             left_out: Arc::new(ExcludedTables {
                 is_allowed: settings.isolates_tables,
@@ -178,7 +178,7 @@ impl JournalRelay {
             disk: OnceLock::new(),
             hub: Default::default(),
             cursor_lock: Arc::default(),
-            valid_starts: ValidStarts::default(),
+            valid_starts: ValidResumeCheckpoints::default(),
             fresh_position: Default::default(),
             broken: OnceLock::new(),
         })
@@ -315,14 +315,14 @@ impl JournalRelay {
     async fn reap_capture(
         &self,
         running: &mut Option<RunningCapture>,
-    ) -> Result<Option<Arc<CaptureHub>>> {
+    ) -> Result<Option<Arc<SharedCaptureState>>> {
         if let Some(ended) = running.take_if(|running| running.hub.has_ended()) {
             self.finish(ended).await?;
         }
         Ok(running.as_ref().map(|running| Arc::clone(&running.hub)))
     }
 
-    fn last_hub(&self) -> parking_lot::MutexGuard<'_, Option<Arc<CaptureHub>>> {
+    fn last_hub(&self) -> parking_lot::MutexGuard<'_, Option<Arc<SharedCaptureState>>> {
         self.hub.lock()
     }
 
@@ -393,8 +393,8 @@ impl JournalRelay {
         }
 
         let names = self.settings.names.iter().map(String::as_str);
-        let releases = ReleaseTracker::new(self.settings.ack, names);
-        let hub = CaptureHub::new(
+        let releases = SourceReleaseTracker::new(self.settings.ack, names);
+        let hub = SharedCaptureState::new(
             self.pool().count() / 2,
             writer.durable(),
             &writer.reached(),
@@ -454,7 +454,7 @@ impl JournalRelay {
     /// Creates the snapshotter for a capture, or returns `None` if snapshots are turned off.
     fn snapshotter(
         &self,
-        hub: &Arc<CaptureHub>,
+        hub: &Arc<SharedCaptureState>,
         requests: &Sender<AppendRequest>,
     ) -> Option<SnapshotTaker> {
         let settings = self.settings.snapshots.as_ref()?;
@@ -469,7 +469,7 @@ impl JournalRelay {
             tables_every: self.settings.periods.tables,
             roll_ups: (self.settings.options)()
                 .items
-                .map(|items| RollUps::new(items.codec, &self.settings)),
+                .map(|items| RollUpSettings::new(items.codec, &self.settings)),
             hub: Arc::clone(hub),
             requests: requests.clone(),
             left_out: Arc::clone(&self.left_out),
@@ -479,7 +479,10 @@ impl JournalRelay {
 
     /// Returns the shared state of the running capture. If no capture is running, starts one; the module [`begin`]
     /// chooses the start position.
-    async fn ensure(self: &Arc<Self>, requester: CaptureRequester<'_>) -> Result<Arc<CaptureHub>> {
+    async fn ensure(
+        self: &Arc<Self>,
+        requester: CaptureRequester<'_>,
+    ) -> Result<Arc<SharedCaptureState>> {
         let mut running = self.running.lock().await;
         if let Some(hub) = self.reap_capture(&mut running).await? {
             return Ok(hub);
@@ -499,7 +502,10 @@ impl JournalRelay {
 
     /// Starts a new capture where the journal ends. `after` is the shared state of the capture that failed. Returns
     /// `None` if the relay was stopped or another capture has begun since.
-    async fn restart_capture(&self, after: &Arc<CaptureHub>) -> Result<Option<Arc<CaptureHub>>> {
+    async fn restart_capture(
+        &self,
+        after: &Arc<SharedCaptureState>,
+    ) -> Result<Option<Arc<SharedCaptureState>>> {
         let stopping = self.stopping.notified();
         let mut running = self.running.lock().await;
         let is_last = self
@@ -667,7 +673,7 @@ impl Source for JournaledSource {
         self.relay.source.reconnections()
     }
 
-    fn feed(&self) -> Option<CaptureProfile> {
+    fn feed(&self) -> Option<PollingCaptureProfile> {
         self.relay.source.feed()
     }
 }

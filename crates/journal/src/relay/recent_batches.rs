@@ -11,7 +11,7 @@ use driftless_core::model::ChangeBatch;
 
 /// The result of looking up a batch by its number.
 #[derive(Debug)]
-pub(crate) enum RingLookup {
+pub(crate) enum BatchRingLookupResult {
     /// The ring holds the batch.
     Here(Arc<ChangeBatch>),
     /// The ring has dropped the batch; the journal has it.
@@ -77,13 +77,13 @@ impl RecentBatchRing {
     }
 
     /// Looks up the batch `number`.
-    pub(crate) fn get(&self, number: u64) -> RingLookup {
+    pub(crate) fn get(&self, number: u64) -> BatchRingLookupResult {
         let Some(at) = number.checked_sub(self.first) else {
-            return RingLookup::Gone;
+            return BatchRingLookupResult::Gone;
         };
         let found = usize::try_from(at).ok().and_then(|at| self.kept.get(at));
-        found.map_or(RingLookup::Coming, |batch| {
-            RingLookup::Here(Arc::clone(batch))
+        found.map_or(BatchRingLookupResult::Coming, |batch| {
+            BatchRingLookupResult::Here(Arc::clone(batch))
         })
     }
 }
@@ -93,7 +93,7 @@ mod tests {
     use super::*;
 
     fn is_there(ring: &RecentBatchRing, number: u64) -> bool {
-        matches!(ring.get(number), RingLookup::Here(_))
+        matches!(ring.get(number), BatchRingLookupResult::Here(_))
     }
 
     #[test]
@@ -103,14 +103,14 @@ mod tests {
             assert_eq!(ring.push(Arc::new(ChangeBatch::unpooled())), number);
         }
         assert!((1..=5).all(|number| is_there(&ring, number)));
-        assert!(matches!(ring.get(6), RingLookup::Coming));
+        assert!(matches!(ring.get(6), BatchRingLookupResult::Coming));
         ring.settle(2);
         assert!((1..=5).all(|number| is_there(&ring, number)));
         ring.settle(4);
-        assert!(matches!(ring.get(2), RingLookup::Gone));
+        assert!(matches!(ring.get(2), BatchRingLookupResult::Gone));
         assert!((3..=5).all(|number| is_there(&ring, number)));
         ring.settle(5);
-        assert!(matches!(ring.get(3), RingLookup::Gone));
+        assert!(matches!(ring.get(3), BatchRingLookupResult::Gone));
         assert_eq!((ring.last(), ring.durable()), (5, 5));
         assert_eq!(ring.push(Arc::new(ChangeBatch::unpooled())), 6);
         assert!(is_there(&ring, 6));

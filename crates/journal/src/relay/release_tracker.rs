@@ -20,7 +20,7 @@ pub enum AckPolicy {
 
 /// Tracks the checkpoint of each destination, to compute how much history the source may discard.
 #[derive(Debug)]
-pub(crate) struct ReleaseTracker {
+pub(crate) struct SourceReleaseTracker {
     ack: AckPolicy,
     /// The checkpoint of each destination; `None` until it reports.
     sinks: BTreeMap<String, Option<Checkpoint>>,
@@ -28,7 +28,7 @@ pub(crate) struct ReleaseTracker {
     pub is_near_limit: bool,
 }
 
-impl ReleaseTracker {
+impl SourceReleaseTracker {
     /// Creates the state for the destinations `sinks`, whose checkpoints are not known yet.
     pub(crate) fn new<'n>(ack: AckPolicy, sinks: impl IntoIterator<Item = &'n str>) -> Self {
         let sinks = sinks
@@ -87,7 +87,7 @@ mod tests {
 
     #[test]
     fn source_keeps_what_the_slowest_sink_or_the_journal_lacks() {
-        let mut releases = ReleaseTracker::new(AckPolicy::Sink, ["a", "b"]);
+        let mut releases = SourceReleaseTracker::new(AckPolicy::Sink, ["a", "b"]);
         releases.set_checkpoint("a", &at("9"));
         assert_eq!(
             releases.upto(&at("5")),
@@ -106,9 +106,9 @@ mod tests {
 
     #[test]
     fn strained_source_is_released_up_to_the_journal() {
-        let mut releases = ReleaseTracker::new(AckPolicy::Journal, ["a"]);
+        let mut releases = SourceReleaseTracker::new(AckPolicy::Journal, ["a"]);
         assert_eq!(releases.upto(&at("5")), at("5"));
-        releases = ReleaseTracker::new(AckPolicy::Sink, ["a"]);
+        releases = SourceReleaseTracker::new(AckPolicy::Sink, ["a"]);
         releases.set_checkpoint("a", &at("3"));
         releases.is_near_limit = true;
         assert_eq!(releases.upto(&at("5")), at("5"));

@@ -10,7 +10,7 @@ use std::time::Duration;
 use driftless_core::error::{Error, ErrorKind};
 
 use super::JournalRelay;
-use super::capture_hub::CaptureHub;
+use super::capture_hub::SharedCaptureState;
 
 fn is_retryable(error: &Error) -> bool {
     error.kind().is_recoverable() || error.kind() == ErrorKind::StageLost
@@ -23,7 +23,7 @@ fn is_retryable(error: &Error) -> bool {
 pub(super) async fn watch(
     relay: Weak<JournalRelay>,
     name: String,
-    mut hub: Arc<CaptureHub>,
+    mut hub: Arc<SharedCaptureState>,
     pause: Duration,
 ) {
     let mut last_logged = String::new();

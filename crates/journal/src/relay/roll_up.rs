@@ -11,7 +11,8 @@ use driftless_core::error::{Error, Result};
 use driftless_core::model::{ChangeBatch, ChangeOp, Position, RowChange, UnixMicros};
 
 use crate::{
-    JournalDisk, JournalKeyring, JournalNote, JournalReader, JournalSnapshot, ReadOutcome,
+    JournalDisk, JournalEventRecord, JournalKeyring, JournalReadOutcome, JournalReader,
+    JournalSnapshot,
 };
 
 /// LIMIT: bytes of a page. It leaves room in its frame, which is therefore compressed.
@@ -19,7 +20,7 @@ const PAGE_BYTES: usize = 128 << 10;
 /// LIMIT: about what a key costs beside its own bytes.
 const OVERHEAD: usize = 128;
 
-pub(super) struct RollUp {
+pub(super) struct SnapshotRollUp {
     pub(super) disk: Arc<dyn JournalDisk>,
     pub(super) keys: JournalKeyring,
     pub(super) codec: Arc<dyn ItemCodec>,
@@ -39,7 +40,7 @@ struct LastKeyChange {
     body: Option<Vec<u8>>,
 }
 
-impl RollUp {
+impl SnapshotRollUp {
     /// Passes the pages to `write`. A cluster has one table, so a key names an item.
     ///
     /// # Errors
@@ -158,17 +159,19 @@ impl RollUp {
         loop {
             let mut batch = ChangeBatch::unpooled();
             let is_change = match reader.next(&mut batch, PAGE_BYTES, u64::MAX)? {
-                ReadOutcome::Run => true,
-                ReadOutcome::Page(id) if id == self.base.id => false,
-                ReadOutcome::Note(JournalNote::Began { snapshot, .. }) if snapshot == self.id => {
+                JournalReadOutcome::Run => true,
+                JournalReadOutcome::Page(id) if id == self.base.id => false,
+                JournalReadOutcome::Note(JournalEventRecord::Began { snapshot, .. })
+                    if snapshot == self.id =>
+                {
                     return Ok(());
                 }
-                ReadOutcome::Note(JournalNote::Gap { .. })
-                | ReadOutcome::End
-                | ReadOutcome::Torn(_) => {
+                JournalReadOutcome::Note(JournalEventRecord::Gap { .. })
+                | JournalReadOutcome::End
+                | JournalReadOutcome::Torn(_) => {
                     return Err(needs_scan("changes are missing"));
                 }
-                ReadOutcome::Page(_) | ReadOutcome::Note(_) => continue,
+                JournalReadOutcome::Page(_) | JournalReadOutcome::Note(_) => continue,
             };
 
             for row in batch.rows().filter(|row| !row.table.is_pseudo()) {
@@ -189,7 +192,7 @@ pub(super) fn scanned_at(
     JournalReader::at_sequence(disk, keys, snapshot.began)?.skip_until(
         snapshot.began,
         |fetched, _| {
-            if let ReadOutcome::Note(JournalNote::RolledUp { scanned_at }) = fetched {
+            if let JournalReadOutcome::Note(JournalEventRecord::RolledUp { scanned_at }) = fetched {
                 found = *scanned_at;
             }
             false

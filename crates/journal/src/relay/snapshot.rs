@@ -21,7 +21,7 @@ use driftless_core::batch_pool::BatchPool;
 use driftless_core::convert::ItemCodec;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{
-    ChangeBatch, Checkpoint, PartitionId, Position, PositionStepping, SourceTable, UnixMicros,
+    ChangeBatch, Checkpoint, PartitionId, Position, PositionDerivation, SourceTable, UnixMicros,
 };
 use driftless_core::source::Source;
 use driftless_core::store::RowStore;
@@ -30,14 +30,14 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::RelaySettings;
 use super::appender::{AppendRequest, SnapshotStep};
-use super::capture_hub::CaptureHub;
+use super::capture_hub::SharedCaptureState;
 use super::excluded_tables::ExcludedTables;
-use super::roll_up::{self, RollUp};
+use super::roll_up::{self, SnapshotRollUp};
 use crate::JournalSnapshot;
 use crate::records::SNAPSHOTS_MAX;
 use crate::{
-    JournalDisk, JournalKeyring, JournalReader, ReadOutcome, SnapshotCoverage, TableDifferences,
-    snapshots,
+    JournalDisk, JournalKeyring, JournalReadOutcome, JournalReader, SnapshotTableCoverage,
+    TableDifferences, snapshots,
 };
 
 /// LIMIT: the size of a page in bytes. A large page would delay the changes that share its fsync, so a page is just
@@ -73,16 +73,16 @@ pub struct SnapshotSettings {
 }
 
 /// Settings of a cluster's roll-ups.
-pub(super) struct RollUps {
+pub(super) struct RollUpSettings {
     codec: Arc<dyn ItemCodec>,
     look_every: Duration,
     /// The least average time between two. At that pace, the journal remembers all that it retains.
     pace: UnixMicros,
-    /// See [`RollUp::room`].
+    /// See [`SnapshotRollUp::room`].
     room: usize,
 }
 
-impl RollUps {
+impl RollUpSettings {
     pub(super) fn new(codec: Arc<dyn ItemCodec>, settings: &RelaySettings) -> Self {
         Self {
             codec,
@@ -101,11 +101,11 @@ pub(super) struct SnapshotTaker {
     pub(super) every: UnixMicros,
     /// How often the tables are compared with those of the newest snapshot.
     pub(super) tables_every: Duration,
-    pub(super) roll_ups: Option<RollUps>,
+    pub(super) roll_ups: Option<RollUpSettings>,
     pub(super) is_vital: Option<fn(&[u8]) -> bool>,
     pub(super) disk: Arc<dyn JournalDisk>,
     pub(super) keys: JournalKeyring,
-    pub(super) hub: Arc<CaptureHub>,
+    pub(super) hub: Arc<SharedCaptureState>,
     pub(super) requests: Sender<AppendRequest>,
     pub(super) left_out: Arc<ExcludedTables>,
     pub(super) now: fn() -> UnixMicros,
@@ -183,7 +183,7 @@ impl SnapshotTaker {
             let attempt = match &self.roll_ups {
                 _ if due.is_zero() => self.attempt(&mut taken, needs).await,
                 Some(
-                    settings @ RollUps {
+                    settings @ RollUpSettings {
                         look_every, pace, ..
                     },
                 ) => {
@@ -285,7 +285,7 @@ impl SnapshotTaker {
     }
 
     /// Describes a snapshot of `tables`, which the store has just listed.
-    async fn coverage(&self, tables: &[Arc<SourceTable>]) -> SnapshotCoverage {
+    async fn coverage(&self, tables: &[Arc<SourceTable>]) -> SnapshotTableCoverage {
         let stamps = tables
             .iter()
             .filter_map(|table| Some((table.name.clone(), self.store.stamp(table)?)))
@@ -301,11 +301,11 @@ impl SnapshotTaker {
                 snapshots(&disk, &keys)?.pop()
             };
             newest
-                .map(|newest| SnapshotCoverage::read(&disk, &keys, &newest))
+                .map(|newest| SnapshotTableCoverage::read(&disk, &keys, &newest))
                 .transpose()
         });
         // A snapshot that cannot be read covers nothing.
-        SnapshotCoverage::new(
+        SnapshotTableCoverage::new(
             stamps,
             self.source.unfollowed(),
             &newest.await.ok().flatten().unwrap_or_default(),
@@ -365,11 +365,11 @@ impl SnapshotTaker {
         &self,
         begin: SnapshotStep,
         base: JournalSnapshot,
-        settings: &RollUps,
+        settings: &RollUpSettings,
         taken: &mut SnapshotSize,
     ) -> Result<()> {
         let id = self.write_step(begin).await?;
-        let roll_up = RollUp {
+        let roll_up = SnapshotRollUp {
             disk: Arc::clone(&self.disk),
             keys: self.keys.clone(),
             codec: Arc::clone(&settings.codec),
@@ -475,7 +475,7 @@ impl SnapshotTaker {
         let tables = self.store.tables().await?;
         if self.left_out.is_allowed {
             let coverage = self.coverage(&tables).await;
-            if coverage != SnapshotCoverage::default() {
+            if coverage != SnapshotTableCoverage::default() {
                 self.write_step(SnapshotStep::Cover(coverage)).await?;
             }
         }
@@ -525,7 +525,7 @@ impl SnapshotTaker {
             JournalReader::at_sequence(disk, keys, newest.began)?.skip_until(
                 newest.ended,
                 |fetched, page| {
-                    found = *fetched == ReadOutcome::Page(newest.id)
+                    found = *fetched == JournalReadOutcome::Page(newest.id)
                         && page.rows().any(|row| is_vital(row.key));
                     found
                 },
@@ -548,7 +548,7 @@ impl SnapshotTaker {
             let mut after = Position::Start;
             while after != Position::End {
                 let mut batch = pool.take().await;
-                batch.begin(&partition, after.clone(), PositionStepping::Key);
+                batch.begin(&partition, after.clone(), PositionDerivation::Key);
                 let asked = Instant::now();
                 let mut batch = store.scan(&range, &after, batch, fill).await?;
                 fill = if asked.elapsed() >= FAR.0 {

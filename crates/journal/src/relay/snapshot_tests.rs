@@ -12,7 +12,7 @@ use super::tests::{LONG, Numbers, at, number, partition, pool, settings, stream,
 use super::*;
 use crate::faulty_disk::FaultyDisk;
 use crate::tests::{place, put};
-use crate::{EvictionPolicy, JournalNote, JournalReader, ReadOutcome, snapshots};
+use crate::{EvictionPolicy, JournalEventRecord, JournalReadOutcome, JournalReader, snapshots};
 
 /// Called before each page, with the number of pages read so far. The page arrives once this returns true.
 type Event = Box<dyn Fn(u64) -> Result<bool> + Send + Sync>;
@@ -239,10 +239,10 @@ fn states(disk: &FaultyDisk, snapshot: JournalSnapshot) -> u64 {
     while ended.is_none() {
         let mut batch = ChangeBatch::unpooled();
         match reader.next(&mut batch, usize::MAX, u64::MAX).unwrap() {
-            ReadOutcome::Page(id) if id == snapshot.id => {
+            JournalReadOutcome::Page(id) if id == snapshot.id => {
                 map.extend(batch.rows().map(|row| (text(row.key), text(row.body))));
             }
-            ReadOutcome::Note(JournalNote::Ended {
+            JournalReadOutcome::Note(JournalEventRecord::Ended {
                 snapshot: id,
                 head,
                 whole: true,
@@ -250,7 +250,7 @@ fn states(disk: &FaultyDisk, snapshot: JournalSnapshot) -> u64 {
             }) if id == snapshot.id => {
                 ended = Some(number(&head));
             }
-            ReadOutcome::End => panic!("the snapshot must end"),
+            JournalReadOutcome::End => panic!("the snapshot must end"),
             _ => {}
         }
     }
@@ -259,7 +259,7 @@ fn states(disk: &FaultyDisk, snapshot: JournalSnapshot) -> u64 {
     loop {
         let mut batch = ChangeBatch::unpooled();
         match reader.next(&mut batch, usize::MAX, u64::MAX).unwrap() {
-            ReadOutcome::Run => {
+            JournalReadOutcome::Run => {
                 for row in batch.rows() {
                     map.insert(text(row.key), text(row.body));
                     let at: u64 = text(row.body)
@@ -277,7 +277,7 @@ fn states(disk: &FaultyDisk, snapshot: JournalSnapshot) -> u64 {
                     }
                 }
             }
-            ReadOutcome::End => return compared,
+            JournalReadOutcome::End => return compared,
             _ => {}
         }
     }
@@ -291,14 +291,14 @@ pub(super) fn notes(disk: &FaultyDisk) -> Vec<String> {
     loop {
         let mut batch = ChangeBatch::unpooled();
         match reader.next(&mut batch, usize::MAX, u64::MAX).unwrap() {
-            ReadOutcome::Note(JournalNote::Began { snapshot, .. }) => {
+            JournalReadOutcome::Note(JournalEventRecord::Began { snapshot, .. }) => {
                 words.push(format!("began {snapshot}"))
             }
-            ReadOutcome::Note(JournalNote::Ended {
+            JournalReadOutcome::Note(JournalEventRecord::Ended {
                 snapshot, whole, ..
             }) => words.push(format!("ended {snapshot} {whole}")),
-            ReadOutcome::Note(JournalNote::Gap { .. }) => words.push("gap".into()),
-            ReadOutcome::End => return words,
+            JournalReadOutcome::Note(JournalEventRecord::Gap { .. }) => words.push("gap".into()),
+            JournalReadOutcome::End => return words,
             _ => {}
         }
     }
@@ -458,8 +458,10 @@ async fn snapshot_of_a_view_is_valid_from_its_start() {
             .next(&mut ChangeBatch::unpooled(), usize::MAX, u64::MAX)
             .unwrap()
         {
-            ReadOutcome::Note(JournalNote::Ended { head, .. }) => break number(&head),
-            ReadOutcome::End => panic!("the journal must contain the end of the snapshot"),
+            JournalReadOutcome::Note(JournalEventRecord::Ended { head, .. }) => {
+                break number(&head);
+            }
+            JournalReadOutcome::End => panic!("the journal must contain the end of the snapshot"),
             _ => {}
         }
     };
@@ -595,7 +597,9 @@ async fn snapshot_is_skipped_if_it_would_outrun_a_sink() {
         ..settings(&disk, AckPolicy::Sink, &["a"])
     };
     // An absent destination needs most of the room that the journal may use.
-    crate::ReaderCursor::new("a", 1, 1).write(&disk).unwrap();
+    crate::JournalReaderCursor::new("a", 1, 1)
+        .write(&disk)
+        .unwrap();
     let before = JournalWriter::open(Arc::new(disk.clone()), JournalOptions::new("numbers"))
         .unwrap()
         .0;

@@ -5,14 +5,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use driftless_core::model::{
-    ChangeBatch, ChangeOp, PartitionId, Position, PositionStepping, SourceTable,
+    ChangeBatch, ChangeOp, PartitionId, Position, PositionDerivation, SourceTable,
 };
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::*;
 use crate::faulty_disk::FaultyDisk;
-use crate::{EvictionPolicy, ReaderCursor};
+use crate::{EvictionPolicy, JournalReaderCursor};
 
 /// A source of numbered transactions: number `n` puts `value-n` under the key `n % 7` of one partition.
 #[derive(Clone)]
@@ -146,7 +146,7 @@ impl ChangeStream for Counting {
                 head.changed().await.unwrap();
             }
             let mut batch = self.pool.take().await;
-            batch.begin(&partition(), position(self.at), PositionStepping::Ordinal);
+            batch.begin(&partition(), position(self.at), PositionDerivation::Ordinal);
             let table = batch.table(&Arc::new(SourceTable::default()));
             self.at += 1;
             let key = format!("{}", self.at % 7);
@@ -575,7 +575,7 @@ async fn failed_capture_without_followers_is_retried_until_stopped() {
     let snapshot_position = a.snapshot_position().await.unwrap();
     a.keep(&snapshot_position).await.unwrap();
     assert!(
-        ReaderCursor::of(&disk, "a").unwrap().is_some(),
+        JournalReaderCursor::of(&disk, "a").unwrap().is_some(),
         "from now on, the journal keeps data for it, even after a kill"
     );
     source.with(|state| state.failing = true);

@@ -15,7 +15,7 @@ use rdkafka::{Offset, TopicPartitionList};
 use tokio::sync::watch;
 
 use crate::connect::{
-    ClientCallbacks, {self},
+    KafkaClientCallbacks, {self},
 };
 use crate::topic::KafkaTopic;
 
@@ -48,7 +48,7 @@ struct RebalanceContext {
     attempt: String,
 }
 
-impl ConsumerContext for ClientCallbacks<RebalanceContext> {
+impl ConsumerContext for KafkaClientCallbacks<RebalanceContext> {
     fn pre_rebalance(&self, consumer: &BaseConsumer<Self>, rebalance: &Rebalance<'_>) {
         let Rebalance::Revoke(revoked) = rebalance else {
             return;
@@ -114,7 +114,7 @@ impl GroupConsumer {
             has_left: watch::Sender::new(false),
             timing: *topic.timing(),
         });
-        let context = ClientCallbacks::new(RebalanceContext {
+        let context = KafkaClientCallbacks::new(RebalanceContext {
             group: Arc::clone(&group),
             attempt: attempt.clone(),
         });
@@ -133,7 +133,7 @@ impl GroupConsumer {
         Ok(group)
     }
 
-    fn serve(&self, consumer: &BaseConsumer<ClientCallbacks<RebalanceContext>>, topic: &str) {
+    fn serve(&self, consumer: &BaseConsumer<KafkaClientCallbacks<RebalanceContext>>, topic: &str) {
         let context = consumer.context();
         let mut committed = Instant::now();
         let mut logged = String::new();
@@ -165,7 +165,7 @@ impl GroupConsumer {
     }
 
     /// Passes the applied offsets to the group. Ignores errors, because the offsets are only for monitoring.
-    fn commit(&self, consumer: &BaseConsumer<ClientCallbacks<RebalanceContext>>, topic: &str) {
+    fn commit(&self, consumer: &BaseConsumer<KafkaClientCallbacks<RebalanceContext>>, topic: &str) {
         let mut list = TopicPartitionList::new();
         for (index, offset) in std::mem::take(&mut *self.applied.lock()) {
             drop(list.add_partition_offset(topic, index.into(), Offset::Offset(offset)));

@@ -20,13 +20,13 @@ use rdkafka::message::BorrowedMessage;
 use rdkafka::{Message as _, Offset, TopicPartitionList};
 
 use crate::connect::{
-    ClientCallbacks, KafkaConnectionSettings, {self},
+    KafkaClientCallbacks, KafkaConnectionSettings, {self},
 };
 use crate::ledger::{
-    CaptureState, RecordSerial, TableId, {self},
+    RecordSequenceNumber, TableId, TopicCaptureState, {self},
 };
-use crate::record_format::RecordFormat;
-use crate::record_seal::{RecordSealer, TopicKeys};
+use crate::record_format::KafkaRecordFormat;
+use crate::record_seal::{RecordSealer, TopicEncryptionKeys};
 use crate::topic::group::GroupConsumer;
 use crate::topic::reader::PartitionReader;
 
@@ -43,8 +43,8 @@ pub(crate) struct TopicOptions {
     pub(crate) partitions: u16,
     /// Replicas of a new topic. If `None`: three, or the number of brokers if that is smaller.
     pub(crate) replication_factor: Option<i32>,
-    pub(crate) format: RecordFormat,
-    pub(crate) key: Option<Arc<TopicKeys>>,
+    pub(crate) format: KafkaRecordFormat,
+    pub(crate) key: Option<Arc<TopicEncryptionKeys>>,
     pub(crate) compression: &'static str,
     /// The consumer group. If `None`, its name is made from the topic, the pipeline and its destination.
     pub(crate) group: Option<String>,
@@ -55,7 +55,7 @@ pub(crate) struct BrokerClient {
     pub(crate) connection: KafkaConnectionSettings,
     /// The name of the consumer group, and the client for metadata requests. That client never reads records; otherwise
     /// a metadata request would have to wait for a fetch.
-    probe: OnceLock<(String, BaseConsumer<ClientCallbacks>)>,
+    probe: OnceLock<(String, BaseConsumer<KafkaClientCallbacks>)>,
 }
 
 impl BrokerClient {
@@ -75,7 +75,7 @@ impl BrokerClient {
     fn ask<T>(
         &self,
         topic: &str,
-        ask: impl FnOnce(&BaseConsumer<ClientCallbacks>) -> Result<T, KafkaError>,
+        ask: impl FnOnce(&BaseConsumer<KafkaClientCallbacks>) -> Result<T, KafkaError>,
     ) -> Result<T> {
         let (_, probe) = self
             .probe
@@ -149,18 +149,18 @@ impl BrokerClient {
 
 /// The contents of `<topic>.driftless`: the capture's state and the descriptions of its tables.
 #[derive(Clone, Default)]
-pub(crate) struct CaptureMetadata {
+pub(crate) struct TopicCaptureMetadata {
     /// The capture's state; `None` if no capture has claimed the topic.
-    pub(crate) state: Option<Arc<CaptureState>>,
+    pub(crate) state: Option<Arc<TopicCaptureState>>,
     /// All raw tables that records of the topic may belong to.
     pub(crate) tables: Arc<HashMap<TableId, Arc<SourceTable>>>,
     /// The tables whose record compaction will remove, because a rejected record has the same key.
     pub(crate) covered: HashMap<TableId, Arc<SourceTable>>,
     /// The serial of the last record that was accepted.
-    pub(crate) serial: RecordSerial,
+    pub(crate) serial: RecordSequenceNumber,
 }
 
-impl CaptureMetadata {
+impl TopicCaptureMetadata {
     /// Returns the record of `pipeline`; `None` if `pipeline` does not write this topic.
     pub(crate) fn record(&self, pipeline: &PipelineId) -> Option<PipelineRecord> {
         self.state.as_ref()?.record(pipeline)
@@ -168,9 +168,9 @@ impl CaptureMetadata {
 }
 
 #[derive(Default)]
-struct StateReader {
+struct StateTopicReader {
     reader: Option<PartitionReader>,
-    metadata: CaptureMetadata,
+    metadata: TopicCaptureMetadata,
     /// The outcome of the last read: a deadline, and the error if the read failed. If a call to [`KafkaTopic::read`] began
     /// by the deadline, the call reuses this outcome instead of reading again.
     last: Option<(Instant, Option<(ErrorKind, String)>)>,
@@ -182,8 +182,8 @@ pub(crate) struct KafkaTopic {
     pub(crate) cluster: Arc<BrokerClient>,
     /// This process's membership in the consumer group, once a pipeline has joined.
     pub(crate) group: Mutex<Option<Arc<GroupConsumer>>>,
-    reading: Mutex<StateReader>,
-    cached: Mutex<CaptureMetadata>,
+    reading: Mutex<StateTopicReader>,
+    cached: Mutex<TopicCaptureMetadata>,
     /// By topic and partition: the offset after the last rejected record, and the number of such records.
     rejected: Mutex<HashMap<(String, i32), (i64, u64)>>,
 }
@@ -235,7 +235,7 @@ impl KafkaTopic {
             // Do not set `group.id` for this client: it would look for the group's coordinator at once.
             let probe = connection.client(
                 &[("isolation.level", "read_committed")],
-                ClientCallbacks::new(()),
+                KafkaClientCallbacks::new(()),
             )?;
             self.cluster.probe.get_or_init(|| (group, probe));
             self.count_rejected(0);
@@ -261,7 +261,7 @@ impl KafkaTopic {
     }
 
     /// Returns the seal of the changes.
-    pub(crate) fn seal(&self, state: &CaptureState) -> RecordSealer {
+    pub(crate) fn seal(&self, state: &TopicCaptureState) -> RecordSealer {
         let TopicOptions {
             key, layout, topic, ..
         } = &self.options;
@@ -307,7 +307,7 @@ impl KafkaTopic {
     }
 
     /// Returns the result of the last successful [`KafkaTopic::read`].
-    pub(crate) fn cached(&self) -> CaptureMetadata {
+    pub(crate) fn cached(&self) -> TopicCaptureMetadata {
         self.cached.lock().clone()
     }
 
@@ -321,7 +321,7 @@ impl KafkaTopic {
     }
 
     /// Reads the state that is committed now. Blocks. Requests that wait at the same time share one read.
-    pub(crate) fn read(&self) -> Result<CaptureMetadata> {
+    pub(crate) fn read(&self) -> Result<TopicCaptureMetadata> {
         let asked = Instant::now();
         let mut reading = self.reading.lock();
         if reading
@@ -350,15 +350,15 @@ impl KafkaTopic {
         }
     }
 
-    fn catch_up(&self, reading: &mut StateReader) -> Result<()> {
+    fn catch_up(&self, reading: &mut StateTopicReader) -> Result<()> {
         let name = self.state_topic();
-        let StateReader {
+        let StateTopicReader {
             reader: open,
             metadata,
             ..
         } = reading;
         if open.is_none() {
-            *metadata = CaptureMetadata::default();
+            *metadata = TopicCaptureMetadata::default();
             if self.cluster.describe(&name)?.1.is_none() {
                 return Ok(());
             }
@@ -390,7 +390,7 @@ impl KafkaTopic {
                     .covered
                     .extend(table.and_then(|id| Some((id, Arc::clone(metadata.tables.get(&id)?)))));
                 // Until a record has opened, the likely cause is a wrong key, and not another program.
-                if metadata.serial != RecordSerial::default() {
+                if metadata.serial != RecordSequenceNumber::default() {
                     self.reject(record);
                 }
                 return Ok(());
@@ -405,7 +405,7 @@ impl KafkaTopic {
             Ok(())
         })?;
         if !newest.is_empty() {
-            let state = CaptureState::decode(&newest)
+            let state = TopicCaptureState::decode(&newest)
                 .map_err(|error| error.during(self.attempt("open")))?;
             metadata.state = Some(Arc::new(state));
         }
@@ -429,7 +429,7 @@ impl KafkaTopic {
     /// Blocks.
     pub(crate) fn table(
         &self,
-        metadata: &mut CaptureMetadata,
+        metadata: &mut TopicCaptureMetadata,
         id: TableId,
     ) -> Result<Arc<SourceTable>> {
         static ITEMS: OnceLock<Arc<SourceTable>> = OnceLock::new();
@@ -468,7 +468,9 @@ mod tests {
         };
         let probe = OnceLock::from((
             String::new(),
-            connection.client(&[], ClientCallbacks::new(())).unwrap(),
+            connection
+                .client(&[], KafkaClientCallbacks::new(()))
+                .unwrap(),
         ));
         let producer: BaseProducer = connection
             .client(&[], rdkafka::producer::DefaultProducerContext)

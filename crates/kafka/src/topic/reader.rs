@@ -19,7 +19,7 @@ use rdkafka::types::RDKafkaRespErr::RD_KAFKA_RESP_ERR_NO_ERROR as NO_ERROR;
 use rdkafka::{Message as _, Offset, TopicPartitionList};
 
 use crate::connect::{
-    ClientCallbacks, {self},
+    KafkaClientCallbacks, {self},
 };
 use crate::record_format::C_HEADER;
 use crate::record_seal::{RecordAddress, RecordSealer, UnsealedRecord};
@@ -35,7 +35,7 @@ pub(crate) type PartitionOffset = (i32, i64);
 
 /// The result of one step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum PollResult {
+pub(crate) enum PartitionPollResult {
     /// The reader has delivered a record to the callback.
     Record,
     /// No record has arrived, and the reader has passed all targets.
@@ -57,7 +57,7 @@ pub(crate) struct PartitionReader {
     cluster: Arc<BrokerClient>,
     topic: String,
     prefetch: usize,
-    consumer: BaseConsumer<ClientCallbacks>,
+    consumer: BaseConsumer<KafkaClientCallbacks>,
     cursors: BTreeMap<i32, PartitionCursor>,
     /// When the reader began to wait for the next record. It waits only while it is behind one of its targets.
     waiting_since: Option<Instant>,
@@ -99,10 +99,11 @@ impl PartitionReader {
             ("fetch.max.bytes", &fetched),
             ("fetch.queue.backoff.ms", "2"),
         ];
-        let consumer =
-            cluster
-                .connection
-                .consumer(&cluster.group(), &properties, ClientCallbacks::new(()))?;
+        let consumer = cluster.connection.consumer(
+            &cluster.group(),
+            &properties,
+            KafkaClientCallbacks::new(()),
+        )?;
         consumer.assign(&list).map_err(|error| {
             consumer
                 .context()
@@ -151,7 +152,7 @@ impl PartitionReader {
         wait: Duration,
         targets: &[PartitionOffset],
         mut each: impl FnMut(&BorrowedMessage<'_>) -> Result<()>,
-    ) -> Result<PollResult> {
+    ) -> Result<PartitionPollResult> {
         match self.consumer.poll(wait) {
             Some(Ok(record)) => {
                 let partition = record.partition();
@@ -168,7 +169,7 @@ impl PartitionReader {
                     cursor.is_at_end = false;
                 }
                 self.waiting_since = None;
-                return Ok(PollResult::Record);
+                return Ok(PartitionPollResult::Record);
             }
             Some(Err(KafkaError::PartitionEOF(partition))) => {
                 if let Some(cursor) = self.cursors.get_mut(&partition) {
@@ -191,7 +192,7 @@ impl PartitionReader {
         self.without_record(targets)
     }
 
-    fn without_record(&mut self, targets: &[PartitionOffset]) -> Result<PollResult> {
+    fn without_record(&mut self, targets: &[PartitionOffset]) -> Result<PartitionPollResult> {
         if !self.has_passed(targets) {
             for position in self.consumer.position().unwrap_or_default().elements() {
                 if let Some(cursor) = self.cursors.get_mut(&position.partition())
@@ -203,7 +204,7 @@ impl PartitionReader {
         }
         if self.has_passed(targets) {
             self.waiting_since = None;
-            return Ok(PollResult::Passed);
+            return Ok(PartitionPollResult::Passed);
         }
         let since = *self.waiting_since.get_or_insert_with(Instant::now);
         if since.elapsed() > self.cluster.connection.timing.limits.progress {
@@ -229,7 +230,7 @@ impl PartitionReader {
                 ..Self::open(&self.cluster, &self.topic, &from, self.prefetch)?
             };
         }
-        Ok(PollResult::Waiting)
+        Ok(PartitionPollResult::Waiting)
     }
 }
 

@@ -1,6 +1,8 @@
 //! What must hold in every state. The machines are alike, so most properties ask only the first.
 
-use driftless_lifecycle::{AdvisedCommand, LifecycleCommand, Refusal, SiteName, TransitionAction};
+use driftless_lifecycle::{
+    AdvisedCommand, ConfiguredSite, LifecycleCommand, Refusal, TransitionAction,
+};
 use stateright::Property;
 
 use crate::SearchBounds;
@@ -62,7 +64,7 @@ pub fn all(bounds: &SearchBounds) -> Vec<Property<SearchBounds>> {
 
 /// Each gate may or may not reach the other site.
 fn two_gates_are_explained(_: &SearchBounds, world: &ModelState) -> bool {
-    let open_gates = |site: SiteName, machine: usize| {
+    let open_gates = |site: ConfiguredSite, machine: usize| {
         [None, Some(site.other())]
             .into_iter()
             .filter_map(move |silent| {
@@ -76,15 +78,15 @@ fn two_gates_are_explained(_: &SearchBounds, world: &ModelState) -> bool {
     };
 
     let [first, second] = MACHINES;
-    open_gates(SiteName::Src, first).all(|(at_src, of_src)| {
-        open_gates(SiteName::Dst, second).all(|(at_dst, of_dst)| {
+    open_gates(ConfiguredSite::Src, first).all(|(at_src, of_src)| {
+        open_gates(ConfiguredSite::Dst, second).all(|(at_dst, of_dst)| {
             !at_src.can_know(first, &of_dst.timeline) || !at_dst.can_know(second, &of_src.timeline)
         })
     })
 }
 
 fn gates_open_on_whole_items(_: &SearchBounds, world: &ModelState) -> bool {
-    SiteName::BOTH.into_iter().all(|site| {
+    ConfiguredSite::BOTH.into_iter().all(|site| {
         world.sites[site].items == BackendContent::Whole
             || world.ask(0, plain(LifecycleCommand::Gate(site))).is_err()
     })
@@ -114,9 +116,9 @@ fn commands_can_be_repeated(bounds: &SearchBounds, world: &ModelState) -> bool {
 
     operator_requests(bounds).into_iter().all(|request| {
         let outcome = |world: &ModelState| {
-            let gates = SiteName::BOTH
+            let gates = ConfiguredSite::BOTH
                 .map(|site| world.ask(0, plain(LifecycleCommand::Gate(site))).is_ok());
-            let replicas = SiteName::BOTH
+            let replicas = ConfiguredSite::BOTH
                 .map(|site| world.ask(0, plain(LifecycleCommand::Follow(site))).is_ok());
             // Each restore begins a timeline.
             let is_restore = matches!(request.0, LifecycleCommand::Restore { .. });
@@ -149,7 +151,7 @@ fn commands_can_be_repeated(bounds: &SearchBounds, world: &ModelState) -> bool {
 
 /// P17. Once both sites answer, and one has whole items, an operator needs only what we print.
 fn has_no_dead_end(_: &SearchBounds, world: &ModelState) -> bool {
-    let has_good_copy = SiteName::BOTH
+    let has_good_copy = ConfiguredSite::BOTH
         .iter()
         .any(|site| world.sites[*site].items == BackendContent::Whole);
     let is_at_rest = world.silent.is_none() && world.processes().next().is_none();
@@ -165,7 +167,9 @@ fn advice_helps(world: &ModelState, refusal: &Refusal, commands: u8) -> bool {
     // Without `--to`, `promote` means the replica, which after a failback may be `src`.
     let replica = world
         .ask(0, plain(LifecycleCommand::Capture))
-        .map_or(SiteName::Dst, |plan| plan.current.primary.site.other());
+        .map_or(ConfiguredSite::Dst, |plan| {
+            plan.current.primary.site.other()
+        });
 
     commands > 0
         && refusal.advice().into_iter().any(|advice| {
@@ -191,7 +195,7 @@ fn advice_helps(world: &ModelState, refusal: &Refusal, commands: u8) -> bool {
 
 /// Starts `run`, and returns what keeps the cluster from being protected.
 fn complaint(world: &mut ModelState) -> Option<Refusal> {
-    let mut primary = SiteName::Src;
+    let mut primary = ConfiguredSite::Src;
     let checked = run(world, plain(LifecycleCommand::Run)).and_then(|_| {
         primary = world
             .ask(0, plain(LifecycleCommand::Backup))?

@@ -1,12 +1,12 @@
 //! Two sites, two machines and a backup, and every step that they can take.
 
 use driftless_core::model::{
-    BrakeHold, ConsentScope, DetectedDamage, HeldBacklog, PartitionId, Position,
+    BrakeHold, ConsentScope, DetectedDamage, HeldDamageBacklog, PartitionId, Position,
 };
 use driftless_lifecycle::{
-    BySite, ClusterObservation, LifecycleCommand, PrimaryClaim, Refusal, SiteContent, SiteName,
-    SitePair, SiteReading, SiteRecord, SiteRole, Timeline, TimelineId, TransitionAction,
-    TransitionEvidence, TransitionOverrides, decide, resolve,
+    BySite, ClusterObservation, ConfiguredSite, LifecycleCommand, PrimaryClaim, Refusal,
+    SiteDataCondition, SitePair, SiteRecord, SiteRecordReading, SiteRole, Timeline, TimelineId,
+    TransitionAction, TransitionEvidence, TransitionOverrides, decide, resolve,
 };
 use jiff::Timestamp;
 
@@ -24,17 +24,17 @@ type StoredRecord = Option<Interned<SiteRecord>>;
 pub struct ModelState {
     pub sites: BySite<ModelBackend>,
     pub machines: [ModelMachine; 2],
-    pub silent: Option<SiteName>,
+    pub silent: Option<ConfiguredSite>,
     /// The timeline of the backup's newest entry.
     backup: Option<Interned<PrimaryClaim>>,
     /// A dump that a fault will bring back.
-    dump: Option<(SiteName, ModelBackend)>,
+    dump: Option<(ConfiguredSite, ModelBackend)>,
     faults: u8,
     pub timelines_begun: u8,
 
     // No process sees the rest.
     /// The first record of each timeline.
-    pub committed: Vec<(SiteName, Interned<SiteRecord>)>,
+    pub committed: Vec<(ConfiguredSite, Interned<SiteRecord>)>,
     /// The timelines of which an operator could not know, who has given their primary a new role.
     given_up: Vec<TimelineId>,
     /// How many of the disasters an operator has seen and accepted.
@@ -76,7 +76,7 @@ pub struct RunningCommand {
     seen: BySite<StoredRecord>,
     shown: Option<Interned<BrakeHold>>,
     /// The site whose pipelines it has claimed.
-    claim: Option<SiteName>,
+    claim: Option<ConfiguredSite>,
 }
 
 pub type OperatorRequest = (LifecycleCommand, TransitionOverrides);
@@ -102,11 +102,11 @@ pub enum ModelStep {
     Start(usize, OperatorRequest),
     Act(usize),
     Crash(usize),
-    Silence(SiteName),
+    Silence(ConfiguredSite),
     Reconnect,
-    Wipe(SiteName),
-    LoseRecord(SiteName),
-    TakeDump(SiteName),
+    Wipe(ConfiguredSite),
+    LoseRecord(ConfiguredSite),
+    TakeDump(ConfiguredSite),
     LoadDump,
     LoseStateDir(usize),
     Disaster,
@@ -128,7 +128,7 @@ pub fn plain(command: LifecycleCommand) -> OperatorRequest {
     (command, TransitionOverrides::default())
 }
 
-pub fn promote(to: SiteName, at: Option<Timestamp>, accept_held: bool) -> OperatorRequest {
+pub fn promote(to: ConfiguredSite, at: Option<Timestamp>, accept_held: bool) -> OperatorRequest {
     (
         LifecycleCommand::Promote { to, at },
         TransitionOverrides {
@@ -147,7 +147,7 @@ pub fn failback_with_damage() -> OperatorRequest {
     (LifecycleCommand::Failback, overrides)
 }
 
-pub fn restore(to: SiteName) -> OperatorRequest {
+pub fn restore(to: ConfiguredSite) -> OperatorRequest {
     plain(LifecycleCommand::Restore {
         to,
         at: None,
@@ -165,17 +165,17 @@ pub fn operator_requests(bounds: &SearchBounds) -> Vec<OperatorRequest> {
     if bounds.faults > 0 {
         all.push(failback_with_damage());
     }
-    all.extend(SiteName::BOTH.map(|to| promote(to, None, false)));
+    all.extend(ConfiguredSite::BOTH.map(|to| promote(to, None, false)));
     if bounds.has_restores {
-        all.extend(SiteName::BOTH.map(restore));
+        all.extend(ConfiguredSite::BOTH.map(restore));
     }
     if bounds.disasters > 0 {
         all.extend([
             plain(LifecycleCommand::Resume),
             plain(LifecycleCommand::Forget),
-            promote(SiteName::Dst, None, true),
+            promote(ConfiguredSite::Dst, None, true),
         ]);
-        all.extend([5, 15].map(|at| promote(SiteName::Dst, Some(second(at)), false)));
+        all.extend([5, 15].map(|at| promote(ConfiguredSite::Dst, Some(second(at)), false)));
     }
     all
 }
@@ -192,7 +192,7 @@ impl DecisionInput {
             },
             readings: BySite::from_fn(|site| match self.sites[site] {
                 Some(backend) => backend.record.as_deref().cloned().into(),
-                None => SiteReading::Unreachable,
+                None => SiteRecordReading::Unreachable,
             }),
             witnesses,
         });
@@ -203,7 +203,7 @@ impl DecisionInput {
         };
         let evidence = TransitionEvidence {
             content: BySite::from_fn(|site| {
-                self.sites[site].map_or(SiteContent::Unknown, |backend| backend.content())
+                self.sites[site].map_or(SiteDataCondition::Unknown, |backend| backend.content())
             }),
             cluster: None,
             can_rewind: true,
@@ -222,7 +222,7 @@ impl DecisionInput {
             if let TransitionAction::Record(site, record) | TransitionAction::Inform(site, record) =
                 &action
             {
-                topology = topology.with(*site, SiteReading::Record(record.clone()));
+                topology = topology.with(*site, SiteRecordReading::Record(record.clone()));
                 written = Some(Interned::new(SiteRecord::clone(record)));
             }
             actions.push((action, written));
@@ -241,15 +241,15 @@ impl DecisionInput {
 }
 
 impl ModelBackend {
-    fn content(&self) -> SiteContent {
+    fn content(&self) -> SiteDataCondition {
         let is_rewinding = self
             .hold
             .is_some_and(|hold| hold.damage == DetectedDamage::Rewind)
             && !self.record.is_some_and(|record| record.is_primary());
         if self.items == BackendContent::Wiped || is_rewinding {
-            SiteContent::Lost
+            SiteDataCondition::Lost
         } else {
-            SiteContent::Intact
+            SiteDataCondition::Intact
         }
     }
 
@@ -308,7 +308,7 @@ impl ModelState {
         steps.extend([ModelStep::Reconnect, ModelStep::LoadDump]);
         if self.faults < bounds.faults {
             steps.extend(MACHINES.map(ModelStep::LoseStateDir));
-            for site in SiteName::BOTH {
+            for site in ConfiguredSite::BOTH {
                 steps.extend([
                     ModelStep::Silence(site),
                     ModelStep::Wipe(site),
@@ -372,7 +372,7 @@ impl ModelState {
     }
 
     /// Replaces a backend, which ends the claims on it.
-    fn replace(&mut self, site: SiteName, backend: ModelBackend) {
+    fn replace(&mut self, site: ConfiguredSite, backend: ModelBackend) {
         self.sites[site] = backend;
         self.fence(site);
     }
@@ -531,14 +531,14 @@ impl ModelState {
         Some(())
     }
 
-    fn require_unchanged(&self, process: &RunningCommand, site: SiteName) -> Option<()> {
+    fn require_unchanged(&self, process: &RunningCommand, site: ConfiguredSite) -> Option<()> {
         (self.silent != Some(site) && self.sites[site].record == process.seen[site]).then_some(())
     }
 
     fn swap(
         &mut self,
         process: &mut RunningCommand,
-        site: SiteName,
+        site: ConfiguredSite,
         record: Interned<SiteRecord>,
     ) -> Option<()> {
         self.require_unchanged(process, site)?;
@@ -556,7 +556,7 @@ impl ModelState {
         Some(())
     }
 
-    fn give_up_unknown(&mut self, machine: usize, site: SiteName, followed: &Timeline) {
+    fn give_up_unknown(&mut self, machine: usize, site: ConfiguredSite, followed: &Timeline) {
         for (_, first) in self
             .committed
             .clone()
@@ -574,7 +574,7 @@ impl ModelState {
     }
 
     /// Ends each other process that has claimed `site`.
-    fn fence(&mut self, site: SiteName) {
+    fn fence(&mut self, site: ConfiguredSite) {
         for machine in &mut self.machines {
             machine
                 .process
@@ -582,7 +582,11 @@ impl ModelState {
         }
     }
 
-    fn begin_overwrite(&mut self, process: &mut RunningCommand, site: SiteName) -> Option<()> {
+    fn begin_overwrite(
+        &mut self,
+        process: &mut RunningCommand,
+        site: ConfiguredSite,
+    ) -> Option<()> {
         self.require_unchanged(process, site)?;
         self.fence(site);
         process.claim = Some(site);
@@ -592,7 +596,7 @@ impl ModelState {
 
     /// Brings the source's changes, as far as the brake lets them pass. The claim was checked when
     /// it was made; the source is asked again when its stream opens.
-    fn replicate(&mut self, machine: usize, to: SiteName) {
+    fn replicate(&mut self, machine: usize, to: ConfiguredSite) {
         let source = self.sites[to.other()];
         if self.silent.is_some()
             || source.items == BackendContent::Wiped
@@ -641,9 +645,9 @@ impl ModelState {
         replica.hold = None;
     }
 
-    fn accept(&mut self, site: SiteName, shown: Interned<BrakeHold>) -> Option<()> {
+    fn accept(&mut self, site: ConfiguredSite, shown: Interned<BrakeHold>) -> Option<()> {
         (self.silent != Some(site)).then_some(())?;
-        let acceptance = shown.acceptance(&HeldBacklog::default(), ConsentScope::Named);
+        let acceptance = shown.acceptance(&HeldDamageBacklog::default(), ConsentScope::Named);
         let hold = BrakeHold::clone(&*self.sites[site].hold?).accept(&shown, &acceptance);
         self.sites[site].hold = Some(Interned::new(hold));
 
@@ -662,14 +666,14 @@ impl ModelState {
         }
     }
 
-    fn note_write(&mut self, machine: usize, site: SiteName) {
+    fn note_write(&mut self, machine: usize, site: ConfiguredSite) {
         if self.is_primary_for(machine, site) {
             self.violation = Some(SafetyViolation::WriteToPrimary);
         }
     }
 
     /// Whether `site` is the primary of a timeline that none has superseded, and `machine` can know.
-    pub fn is_primary_for(&self, machine: usize, site: SiteName) -> bool {
+    pub fn is_primary_for(&self, machine: usize, site: ConfiguredSite) -> bool {
         self.committed.iter().any(|(primary, first)| {
             let timeline = first.timeline();
             let is_superseded = self
@@ -686,7 +690,7 @@ impl ModelState {
     /// Whether anything that `machine` can read names `timeline`.
     pub fn can_know(&self, machine: usize, timeline: &Timeline) -> bool {
         let is_it = |other: &Timeline| other.id() == timeline.id();
-        let names = |site: SiteName| {
+        let names = |site: ConfiguredSite| {
             self.silent != Some(site)
                 && self.sites[site]
                     .record
@@ -694,7 +698,7 @@ impl ModelState {
         };
 
         is_it(&Timeline::INITIAL)
-            || SiteName::BOTH.into_iter().any(names)
+            || ConfiguredSite::BOTH.into_iter().any(names)
             || self.backup.is_some_and(|claim| is_it(&claim.timeline))
             || self.machines[machine]
                 .cache

@@ -8,7 +8,7 @@ use object_store::{Attribute, HeaderMap, TagSet};
 use percent_encoding::{CONTROLS, utf8_percent_encode};
 use serde::Deserialize;
 
-use super::requests::{BucketHttpClient, CloudSigner};
+use super::requests::{BucketHttpClient, CloudRequestSigner};
 use crate::layout::OVERWRITABLE;
 use crate::store::ObjectAttributes;
 
@@ -64,15 +64,15 @@ impl BucketHttpClient {
         headers: &HeaderMap,
     ) -> Result<ObjectAttributes> {
         let (prefix, tagging) = match self.cloud {
-            CloudSigner::S3 { .. } => (
+            CloudRequestSigner::S3 { .. } => (
                 "x-amz-meta-",
                 Some(("x-amz-tagging-count", ("tagging", Some("")))),
             ),
-            CloudSigner::Azure { .. } => (
+            CloudRequestSigner::Azure { .. } => (
                 "x-ms-meta-",
                 Some(("x-ms-tag-count", ("comp", Some("tags")))),
             ),
-            CloudSigner::Gcs(_) => ("x-goog-meta-", None),
+            CloudRequestSigner::Gcs(_) => ("x-goog-meta-", None),
         };
         let mut found = ObjectAttributes::default();
         for (name, value) in headers {
@@ -107,7 +107,7 @@ impl BucketHttpClient {
     }
 }
 
-impl CloudSigner {
+impl CloudRequestSigner {
     /// Returns those of `pairs` that can be headers, with values that this cloud takes.
     fn sendable(&self, pairs: &BTreeMap<String, String>) -> BTreeMap<String, String> {
         let value = |text: &String| match self {

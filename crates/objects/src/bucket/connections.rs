@@ -14,16 +14,16 @@ use parking_lot::Mutex;
 
 /// Makes the clients of an S3 bucket.
 #[derive(Clone, Debug)]
-pub(super) struct RenewingConnector {
+pub(super) struct ExpiringHttpConnector {
     /// For how long a connection gets new requests.
     pub life: Duration,
     /// They are read again after a refusal.
     pub credentials: Arc<CredentialCache>,
 }
 
-impl HttpConnector for RenewingConnector {
+impl HttpConnector for ExpiringHttpConnector {
     fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
-        Ok(HttpClient::new(RenewingClient {
+        Ok(HttpClient::new(ExpiringHttpClient {
             connector: self.clone(),
             options: options.clone(),
             current: Mutex::default(),
@@ -32,13 +32,13 @@ impl HttpConnector for RenewingConnector {
 }
 
 #[derive(Debug)]
-struct RenewingClient {
-    connector: RenewingConnector,
+struct ExpiringHttpClient {
+    connector: ExpiringHttpConnector,
     options: ClientOptions,
     current: Mutex<Option<(Instant, HttpClient)>>,
 }
 
-impl RenewingClient {
+impl ExpiringHttpClient {
     fn client(&self) -> object_store::Result<HttpClient> {
         let mut current = self.current.lock();
         if let Some((made, client)) = &*current
@@ -54,7 +54,7 @@ impl RenewingClient {
 }
 
 #[async_trait::async_trait]
-impl HttpService for RenewingClient {
+impl HttpService for ExpiringHttpClient {
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
         let client = self
             .client()

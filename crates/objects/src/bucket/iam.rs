@@ -5,7 +5,7 @@ use driftless_core::model::CheckFinding;
 use serde_json::{Value, json};
 
 use crate::layout::ObjectLayout;
-use crate::settings::{ObjectLocation, ObjectSideSettings, S3Location};
+use crate::settings::{ObjectEndpointSettings, ObjectLocation, S3Location};
 
 /// The program that needs access to a bucket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,7 +45,7 @@ fn arn(bucket: &S3Location) -> String {
 }
 
 /// Returns the policy that `user` needs for a side; `None` if the side is not in S3. No policy allows a delete.
-pub fn policy(side: &ObjectSideSettings, user: BucketPrincipal) -> Option<Value> {
+pub fn policy(side: &ObjectEndpointSettings, user: BucketPrincipal) -> Option<Value> {
     let ObjectLocation::S3(bucket) = &side.location else {
         return None;
     };
@@ -131,7 +131,7 @@ pub fn policy(side: &ObjectSideSettings, user: BucketPrincipal) -> Option<Value>
 }
 
 /// Returns the actions of [`policy`].
-pub(super) fn actions(side: &ObjectSideSettings, user: BucketPrincipal) -> Vec<String> {
+pub(super) fn actions(side: &ObjectEndpointSettings, user: BucketPrincipal) -> Vec<String> {
     let policy = policy(side, user).unwrap_or_default();
     let statements = policy["Statement"].as_array().into_iter().flatten();
     statements
@@ -143,7 +143,7 @@ pub(super) fn actions(side: &ObjectSideSettings, user: BucketPrincipal) -> Vec<S
 }
 
 /// Returns the policy with which a bucket lets in the writer of its backup and the gate, if they are in another account.
-pub fn bucket_policy(backup: &ObjectSideSettings) -> Option<Value> {
+pub fn bucket_policy(backup: &ObjectEndpointSettings) -> Option<Value> {
     let ObjectLocation::S3(S3Location {
         owner: Some(_),
         role_arn: None,
@@ -193,7 +193,7 @@ pub(super) fn lock(
 }
 
 /// Returns what the writer of a backup must be allowed, and the commands that lock its bucket for 30 days.
-pub fn protection(side: &ObjectSideSettings) -> Option<(String, [String; 2])> {
+pub fn protection(side: &ObjectEndpointSettings) -> Option<(String, [String; 2])> {
     Some(match &side.location {
         ObjectLocation::Folder(_) => return None,
         ObjectLocation::S3(bucket) => (policy(side, BucketPrincipal::Shipper)?.to_string(), lock(bucket)),
@@ -213,7 +213,10 @@ pub fn protection(side: &ObjectSideSettings) -> Option<(String, [String; 2])> {
 
 /// Returns a note that suggests S3's own replication instead of driftless, with the command that sets it up. Returns
 /// `None` unless `source` and `sink` are both AWS buckets and have the same prefix.
-pub fn replication(source: &ObjectSideSettings, sink: &ObjectSideSettings) -> Option<CheckFinding> {
+pub fn replication(
+    source: &ObjectEndpointSettings,
+    sink: &ObjectEndpointSettings,
+) -> Option<CheckFinding> {
     let (ObjectLocation::S3(from), ObjectLocation::S3(to)) = (&source.location, &sink.location)
     else {
         return None;

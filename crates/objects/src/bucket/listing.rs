@@ -10,7 +10,7 @@ use jiff::fmt::rfc2822::DateTimeParser;
 use percent_encoding::percent_decode_str;
 use serde::Deserialize;
 
-use super::requests::{BucketHttpClient, BucketRequest, CloudSigner, unexpected};
+use super::requests::{BucketHttpClient, BucketRequest, CloudRequestSigner, unexpected};
 use crate::layout::ObjectLayout;
 use crate::store::{ListedObject, ObjectSkipReason};
 
@@ -20,7 +20,7 @@ const UNVERSIONED: &str = "null";
 /// One page of a listing, with the fields of all three clouds.
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
-struct ListingPage {
+struct BucketListingPage {
     is_truncated: Option<bool>,
     encoding_type: String,
     next_key_marker: String,
@@ -29,13 +29,13 @@ struct ListingPage {
     next_marker: String,
     /// The newest version of a key comes first.
     #[serde(alias = "Contents")]
-    version: Vec<ListedVersion>,
+    version: Vec<ListedObjectVersion>,
     blobs: Option<AzureBlobList>,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
-struct ListedVersion {
+struct ListedObjectVersion {
     key: String,
     version_id: String,
     is_latest: bool,
@@ -67,15 +67,15 @@ struct AzureBlobList {
 #[serde(rename_all = "PascalCase")]
 struct AzureBlob {
     name: String,
-    properties: ListedVersion,
+    properties: ListedObjectVersion,
 }
 
 /// Where the next page begins: a key or a token, and a version.
 type ListingMarker = (String, String);
 
-impl ListingPage {
+impl BucketListingPage {
     /// Returns the page's entries, and the marker of the next page; `None` if this is no listing.
-    fn read(self) -> Option<(Vec<ListedVersion>, Option<ListingMarker>)> {
+    fn read(self) -> Option<(Vec<ListedObjectVersion>, Option<ListingMarker>)> {
         if let Some(AzureBlobList { blob }) = self.blobs {
             let files = blob
                 .into_iter()
@@ -83,7 +83,7 @@ impl ListingPage {
             let next = (!self.next_marker.is_empty()).then(|| (self.next_marker, String::new()));
             return Some((
                 files
-                    .map(|blob| ListedVersion {
+                    .map(|blob| ListedObjectVersion {
                         key: blob.name,
                         ..blob.properties
                     })
@@ -101,7 +101,7 @@ impl ListingPage {
             decoded(self.next_key_marker) + &self.next_continuation_token,
             self.next_version_id_marker,
         );
-        let versions = self.version.into_iter().map(|version| ListedVersion {
+        let versions = self.version.into_iter().map(|version| ListedObjectVersion {
             key: decoded(version.key),
             ..version
         });
@@ -113,11 +113,11 @@ impl ListingPage {
 /// key is held back in `held` until the next call. Pure.
 fn counting(
     layout: ObjectLayout,
-    versions: Vec<ListedVersion>,
+    versions: Vec<ListedObjectVersion>,
     held: &mut Option<ListedObject>,
 ) -> Vec<ListedObject> {
     let mut objects = Vec::new();
-    for ListedVersion {
+    for ListedObjectVersion {
         key,
         version_id,
         is_latest,
@@ -157,7 +157,7 @@ fn counting(
 }
 
 /// What to list: at least the keys that begin with `prefix` and come after `after`.
-pub(super) struct ListingRequest {
+pub(super) struct BucketListingRequest {
     pub(super) attempt: String,
     pub(super) layout: ObjectLayout,
     pub(super) prefix: String,
@@ -168,7 +168,7 @@ fn given(text: &str) -> Option<&str> {
     Some(text).filter(|text| !text.is_empty())
 }
 
-impl ListingRequest {
+impl BucketListingRequest {
     /// Returns the objects under their whole keys. A delete marker does not hide one.
     pub(super) fn of(self, requests: &BucketHttpClient) -> BoxStream<'_, Result<ListedObject>> {
         let next = move |(listing, marker, mut held): (
@@ -193,12 +193,12 @@ impl ListingRequest {
         &self,
         requests: &BucketHttpClient,
         marker: &ListingMarker,
-    ) -> Result<(Vec<ListedVersion>, Option<ListingMarker>)> {
+    ) -> Result<(Vec<ListedObjectVersion>, Option<ListingMarker>)> {
         let from = given(&marker.0);
         let after = given(&self.after);
         let mut headers = Vec::new();
         let mut query = match requests.cloud {
-            CloudSigner::S3 { .. } => {
+            CloudRequestSigner::S3 { .. } => {
                 headers.push((
                     "x-amz-optional-object-attributes".into(),
                     "RestoreStatus".into(),
@@ -213,12 +213,12 @@ impl ListingRequest {
                 ]
                 .concat()
             }
-            CloudSigner::Gcs(_) => vec![
+            CloudRequestSigner::Gcs(_) => vec![
                 ("list-type", Some("2")),
                 ("continuation-token", from),
                 ("start-after", after),
             ],
-            CloudSigner::Azure { .. } => vec![
+            CloudRequestSigner::Azure { .. } => vec![
                 ("restype", Some("container")),
                 ("comp", Some("list")),
                 ("marker", from),
@@ -243,7 +243,7 @@ impl ListingRequest {
             .await?;
         let page = quick_xml::de::from_str(&String::from_utf8_lossy(&body))
             .ok()
-            .and_then(ListingPage::read);
+            .and_then(BucketListingPage::read);
         let goes_on = |next: &ListingMarker| !next.0.is_empty() && next != marker;
         page.filter(|(_, next)| next.as_ref().is_none_or(goes_on))
             .ok_or_else(|| unexpected(&self.attempt))
@@ -269,7 +269,7 @@ mod tests {
         let mut pending = None;
         let mut objects = Vec::new();
         for page in pages {
-            let page: ListingPage = quick_xml::de::from_str(&format!(
+            let page: BucketListingPage = quick_xml::de::from_str(&format!(
                 "<ListVersionsResult>{page}</ListVersionsResult>"
             ))
             .unwrap();
@@ -305,7 +305,7 @@ mod tests {
                  <EncodingType>{encoding}</EncodingType></R>"
             );
             assert_eq!(
-                quick_xml::de::from_str::<ListingPage>(&page)
+                quick_xml::de::from_str::<BucketListingPage>(&page)
                     .unwrap()
                     .read()
                     .unwrap()

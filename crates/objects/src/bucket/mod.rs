@@ -38,11 +38,13 @@ use tokio::sync::OnceCell;
 
 use self::errors::{NO_BUCKET, translated};
 use self::iam::BucketPrincipal;
-use self::listing::ListingRequest;
-use self::requests::{BucketHttpClient, BucketRequest, CloudSigner};
+use self::listing::BucketListingRequest;
+use self::requests::{BucketHttpClient, BucketRequest, CloudRequestSigner};
 use crate::layout::{ObjectLayout, from_azure, in_azure};
-use crate::settings::{ObjectLocation, ObjectSideSettings};
-use crate::store::{BucketProtection, ListedObject, ObjectAttributes, ObjectStorage, PartedUpload};
+use crate::settings::{ObjectEndpointSettings, ObjectLocation};
+use crate::store::{
+    BucketProtection, ListedObject, ObjectAttributes, ObjectStorage, ResumableMultipartUpload,
+};
 
 /// LIMIT: how long a request may take. To transfer a part of 8 MiB in this time, the network must carry 70 KiB a
 /// second.
@@ -57,7 +59,7 @@ impl<T: ObjectStore + MultipartStore> ObjectStoreClient for T {}
 struct BucketClients {
     client: Arc<dyn ObjectStoreClient>,
     requests: Arc<BucketHttpClient>,
-    s3: Option<s3::S3Extensions>,
+    s3: Option<s3::S3SpecificClient>,
 }
 
 impl BucketClients {
@@ -87,7 +89,7 @@ impl BucketClients {
 
 /// One side of a pipeline that is a bucket.
 pub struct BucketStore {
-    settings: ObjectSideSettings,
+    settings: ObjectEndpointSettings,
     clients: OnceCell<BucketClients>,
 }
 
@@ -110,7 +112,7 @@ fn retries() -> RetryConfig {
 
 impl BucketStore {
     /// Returns the bucket that `settings` name. Connects to nothing yet.
-    pub fn new(settings: &ObjectSideSettings) -> Self {
+    pub fn new(settings: &ObjectEndpointSettings) -> Self {
         Self {
             settings: settings.clone(),
             clients: OnceCell::new(),
@@ -157,8 +159,9 @@ impl BucketStore {
                     .with_retry(retries())
                     .build()
                     .map_err(unusable)?;
-                let cloud =
-                    CloudSigner::Gcs(endpoint.is_none().then(|| Arc::clone(client.credentials())));
+                let cloud = CloudRequestSigner::Gcs(
+                    endpoint.is_none().then(|| Arc::clone(client.credentials())),
+                );
                 (
                     Arc::new(client),
                     cloud,
@@ -182,7 +185,7 @@ impl BucketStore {
                     .with_container_name(container)
                     .with_client_options(options());
                 let client = builder.with_retry(retries()).build().map_err(unusable)?;
-                let cloud = CloudSigner::Azure {
+                let cloud = CloudRequestSigner::Azure {
                     credentials: Arc::clone(client.credentials()),
                     account: account.clone(),
                 };
@@ -328,7 +331,11 @@ impl BucketStore {
     }
 
     /// Completes an upload in Azure. `object_store` would send neither the attributes nor a condition.
-    async fn put_block_list(&self, upload: &PartedUpload, blocks: Vec<String>) -> Result<bool> {
+    async fn put_block_list(
+        &self,
+        upload: &ResumableMultipartUpload,
+        blocks: Vec<String>,
+    ) -> Result<bool> {
         let requests = &self.clients().await?.requests;
         let key = &self.key(&upload.name);
         let blocks = blocks
@@ -400,7 +407,7 @@ impl ObjectStorage for BucketStore {
         };
         let attempt = format!("list {}", self.settings);
         let layout = self.settings.layout;
-        let listing = ListingRequest {
+        let listing = BucketListingRequest {
             attempt,
             layout,
             prefix: self.key(prefix),
@@ -498,7 +505,7 @@ impl ObjectStorage for BucketStore {
 
     fn put_part<'a>(
         &'a self,
-        upload: &'a PartedUpload,
+        upload: &'a ResumableMultipartUpload,
         index: usize,
         _: u64,
         bytes: Bytes,
@@ -518,7 +525,7 @@ impl ObjectStorage for BucketStore {
 
     fn complete<'a>(
         &'a self,
-        upload: &'a PartedUpload,
+        upload: &'a ResumableMultipartUpload,
         parts: Vec<String>,
     ) -> BoxedFuture<'a, bool> {
         if self.is_azure() {
@@ -551,7 +558,7 @@ impl ObjectStorage for BucketStore {
         )
     }
 
-    fn abort<'a>(&'a self, upload: &'a PartedUpload) -> BoxedFuture<'a, ()> {
+    fn abort<'a>(&'a self, upload: &'a ResumableMultipartUpload) -> BoxedFuture<'a, ()> {
         Box::pin(
             self.send(
                 "remove the parts of",

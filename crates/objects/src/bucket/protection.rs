@@ -10,7 +10,7 @@ use hyper::Method;
 use serde_json::{Value, json};
 
 use super::errors::{NO_BUCKET, element};
-use super::s3::{S3Extensions, SCHEMA};
+use super::s3::{S3SpecificClient, SCHEMA};
 use crate::settings::S3Location;
 use crate::store::BucketProtection;
 
@@ -27,7 +27,7 @@ const WHILE_NEW: RetryBackoff =
         .within(Duration::from_secs(60));
 
 /// A protection in the words of S3.
-struct BucketSetting {
+struct S3ProtectionSetting {
     /// For messages.
     name: &'static str,
     query: &'static str,
@@ -38,7 +38,7 @@ struct BucketSetting {
     value: Value,
 }
 
-impl BucketSetting {
+impl S3ProtectionSetting {
     fn of(protection: &BucketProtection, bucket: &S3Location) -> Self {
         match protection {
             BucketProtection::Versioning => Self {
@@ -98,7 +98,7 @@ fn xml(value: &Value) -> String {
     }
 }
 
-impl S3Extensions {
+impl S3SpecificClient {
     /// Returns the bucket's protections, and the denials that have hidden some.
     pub(super) async fn protections(&self) -> Result<(BTreeSet<BucketProtection>, Vec<Error>)> {
         let attempt = format!("read the settings of bucket {}", self.bucket.bucket);
@@ -158,13 +158,13 @@ impl S3Extensions {
     }
 
     pub(super) async fn protect(&self, protection: &BucketProtection) -> Result<()> {
-        let BucketSetting {
+        let S3ProtectionSetting {
             name,
             query,
             root,
             value,
             ..
-        } = BucketSetting::of(protection, &self.bucket);
+        } = S3ProtectionSetting::of(protection, &self.bucket);
         let attempt = format!("give bucket {} {name}", self.bucket.bucket);
         let body = format!("<{root} {SCHEMA}>{}</{root}>", xml(&value));
 
@@ -184,12 +184,12 @@ impl S3Extensions {
     }
 
     pub(super) fn warning(&self, lacking: &BucketProtection) -> CheckFinding {
-        let BucketSetting {
+        let S3ProtectionSetting {
             name,
             command: [verb, option],
             value,
             ..
-        } = BucketSetting::of(lacking, &self.bucket);
+        } = S3ProtectionSetting::of(lacking, &self.bucket);
         let bucket = &self.bucket.bucket;
         CheckFinding::warning(
             format!("bucket {bucket} lacks {name}, unlike its source"),

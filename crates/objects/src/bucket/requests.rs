@@ -22,7 +22,7 @@ use super::retries;
 const PATH: &AsciiSet = &QUERY.remove(b'/');
 
 /// A cloud, and what signs its requests.
-pub(super) enum CloudSigner {
+pub(super) enum CloudRequestSigner {
     S3 {
         credentials: AwsCredentialProvider,
         region: String,
@@ -48,15 +48,15 @@ pub(super) struct BucketRequest<'a> {
 
 /// Sends requests to one bucket.
 pub(super) struct BucketHttpClient {
-    pub(super) cloud: CloudSigner,
+    pub(super) cloud: CloudRequestSigner,
     http: HttpClient,
     /// The bucket's address, without a slash at its end.
     url: String,
-    pub(super) owner: Option<ExpectedOwner>,
+    pub(super) owner: Option<ExpectedBucketOwner>,
 }
 
 /// The account that must own a bucket. S3 refuses a request that names another one.
-pub(super) struct ExpectedOwner {
+pub(super) struct ExpectedBucketOwner {
     pub id: String,
     pub is_for_reads: bool,
 }
@@ -64,7 +64,7 @@ pub(super) struct ExpectedOwner {
 pub(super) const OWNER: &str = "x-amz-expected-bucket-owner";
 
 impl BucketHttpClient {
-    pub(super) fn new(cloud: CloudSigner, url: String, http: HttpClient) -> Self {
+    pub(super) fn new(cloud: CloudRequestSigner, url: String, http: HttpClient) -> Self {
         Self {
             cloud,
             http,
@@ -148,7 +148,7 @@ impl BucketHttpClient {
         if method == Method::PUT {
             request = request.header("content-length", body.len());
         }
-        if let CloudSigner::Gcs(Some(credentials)) = &self.cloud {
+        if let CloudRequestSigner::Gcs(Some(credentials)) = &self.cloud {
             request = request.header(
                 "authorization",
                 format!(
@@ -162,20 +162,20 @@ impl BucketHttpClient {
             Error::rejected(format!("cannot {attempt}: HTTP cannot carry the request"))
         })?;
         let signed = match &self.cloud {
-            CloudSigner::S3 {
+            CloudRequestSigner::S3 {
                 credentials,
                 region,
             } => credentials.get_credential().await.and_then(|key| {
                 AwsAuthorizer::new(&key, "s3", region).try_authorize(&mut request, None)
             }),
-            CloudSigner::Azure {
+            CloudRequestSigner::Azure {
                 credentials,
                 account,
             } => credentials
                 .get_credential()
                 .await
                 .and_then(|key| AzureAuthorizer::new(&key, account).try_authorize(&mut request)),
-            CloudSigner::Gcs(_) => Ok(()),
+            CloudRequestSigner::Gcs(_) => Ok(()),
         };
         signed.map_err(failed)?;
         let no_answer = |error| {

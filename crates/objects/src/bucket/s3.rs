@@ -13,9 +13,11 @@ use object_store::aws::{AmazonS3, AmazonS3Builder, AwsCredential, Checksum};
 use object_store::client::HttpConnector as _;
 use object_store::{Certificate, ClientOptions, CredentialProvider, HeaderMap, HeaderValue};
 
-use super::connections::RenewingConnector;
+use super::connections::ExpiringHttpConnector;
 use super::errors::NO_BUCKET;
-use super::requests::{BucketHttpClient, BucketRequest, CloudSigner, ExpectedOwner, OWNER};
+use super::requests::{
+    BucketHttpClient, BucketRequest, CloudRequestSigner, ExpectedBucketOwner, OWNER,
+};
 use super::{BucketClients, options, retries};
 use crate::layout::UNFINISHED;
 use crate::settings::S3Location;
@@ -24,7 +26,7 @@ use crate::store::BucketProtection;
 pub(super) const SCHEMA: &str = r#"xmlns="http://s3.amazonaws.com/doc/2006-03-01/""#;
 
 /// What only S3 has.
-pub(super) struct S3Extensions {
+pub(super) struct S3SpecificClient {
     /// A client that never overwrites: it completes an upload only if no object of that name exists.
     pub(super) create_only: AmazonS3,
     requests: Arc<BucketHttpClient>,
@@ -103,7 +105,7 @@ pub(super) async fn connect(
         .map_err(|_| unusable())?
         .into_iter()
         .fold(options(), ClientOptions::with_root_certificate);
-    let connector = RenewingConnector {
+    let connector = ExpiringHttpConnector {
         life: connection_life,
         credentials: Arc::clone(&session.credentials),
     };
@@ -132,7 +134,7 @@ pub(super) async fn connect(
     headers.insert(hyper::header::IF_NONE_MATCH, HeaderValue::from_static("*"));
     let create_only = build(headers)?;
 
-    let cloud = CloudSigner::S3 {
+    let cloud = CloudRequestSigner::S3 {
         credentials: Arc::clone(client.credentials()),
         region: region.clone(),
     };
@@ -141,12 +143,12 @@ pub(super) async fn connect(
         url,
         connector.connect(&options).map_err(|_| unusable())?,
     );
-    requests.owner = owner.map(|id| ExpectedOwner {
+    requests.owner = owner.map(|id| ExpectedBucketOwner {
         id,
         is_for_reads: !bucket.is_backup,
     });
     let requests = Arc::new(requests);
-    let s3 = Some(S3Extensions {
+    let s3 = Some(S3SpecificClient {
         create_only,
         requests: Arc::clone(&requests),
         bucket: bucket.clone(),
@@ -220,7 +222,7 @@ fn checksum_headers(body: &str) -> Vec<(String, String)> {
     ]
 }
 
-impl S3Extensions {
+impl S3SpecificClient {
     /// Sends a request about the bucket or one of its settings, and returns the body of the answer.
     pub(super) async fn send(
         &self,

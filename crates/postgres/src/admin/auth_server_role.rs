@@ -7,7 +7,7 @@ use serde_json::Value;
 use tokio_postgres::Client;
 use tokio_postgres::error::SqlState;
 
-use crate::connect::conninfo::ConnInfo;
+use crate::connect::conninfo::PostgresConnectionInfo;
 use crate::connect::dsn_parser;
 use crate::errors::translate;
 use crate::options::AuthMode;
@@ -175,7 +175,7 @@ async fn try_password(
     conn_string: &Value,
 ) -> Option<CheckFinding> {
     let password = value_in(conn_string, "password")?;
-    let info = ConnInfo {
+    let info = PostgresConnectionInfo {
         user: user.to_owned(),
         password: Some(SecretString::new(password)),
         ..endpoint.info().clone()

@@ -9,7 +9,7 @@ use driftless_core::model::{Checkpoint, PartitionId};
 use tokio_postgres::Client;
 
 use crate::admin::timeline_history::{self, WalTimelineFork};
-use crate::connect::{ReplicationConn, TextRow};
+use crate::connect::{ReplicationConnection, TextRow};
 use crate::errors::translate;
 use crate::session::TypedQueries as _;
 use crate::wire::lsn::Lsn;
@@ -46,7 +46,7 @@ pub(super) const FLUSHED: &str = "case when pg_catalog.pg_is_in_recovery() then 
      else pg_catalog.pg_current_wal_flush_lsn() end";
 
 /// Asks a server for its identity.
-pub async fn identify(conn: &mut ReplicationConn) -> Result<ServerIdentity> {
+pub async fn identify(conn: &mut ReplicationConnection) -> Result<ServerIdentity> {
     let attempt = "ask a PostgreSQL server for its identity";
     let rows = conn
         .simple_query("IDENTIFY_SYSTEM")
@@ -103,7 +103,10 @@ pub(super) fn column(rows: &[TextRow], at: usize) -> Option<&str> {
 }
 
 /// Returns the timeline switches that led to `timeline`, oldest first. Timeline 1 has none.
-pub async fn ancestors(conn: &mut ReplicationConn, timeline: u32) -> Result<Vec<WalTimelineFork>> {
+pub async fn ancestors(
+    conn: &mut ReplicationConnection,
+    timeline: u32,
+) -> Result<Vec<WalTimelineFork>> {
     if timeline <= 1 {
         return Ok(Vec::new());
     }
@@ -130,9 +133,9 @@ pub async fn flushed(client: &Client) -> Result<Lsn> {
 /// open transaction. A stream cannot get there until the transaction writes more. So the tracker caps the head at the
 /// end of a complete record, and moves this cap forward only when a transaction ends.
 #[derive(Debug, Default)]
-pub struct HeadTracker(Option<(String, Lsn)>);
+pub struct WalHeadTracker(Option<(String, Lsn)>);
 
-impl HeadTracker {
+impl WalHeadTracker {
     /// Asks the server for the position that a stream must reach.
     pub async fn ask(&mut self, client: &Client) -> Result<Lsn> {
         // The snapshot changes whenever a transaction ends, and the start time with the server. `offset 0` makes the
@@ -205,7 +208,7 @@ mod tests {
 
     #[test]
     fn an_open_transaction_does_not_move_the_head() {
-        let mut tracker = HeadTracker::default();
+        let mut tracker = WalHeadTracker::default();
         let now = |written, snapshot: &str| Some((Lsn(written), snapshot.to_owned()));
         assert_eq!(tracker.capped(Lsn(100), now(100, "7:7:")), Lsn(100));
         // The open transaction writes beyond the end of a page, and the server flushes that page.

@@ -12,13 +12,13 @@ use driftless_core::error::{Error, Result};
 use driftless_core::model::{Checkpoint, Position};
 
 use crate::admin::head::ServerIdentity;
-use crate::admin::slot::SlotState;
+use crate::admin::slot::ReplicationSlotState;
 use crate::admin::timeline_history::WalTimelineFork;
 use crate::wire::lsn::Lsn;
 
 /// The state of a server at the time when a stream is opened.
 #[derive(Clone, Debug)]
-pub struct ServerResumeState<'a> {
+pub struct ServerStateAtResume<'a> {
     /// The server's identity.
     pub identity: &'a ServerIdentity,
     /// The end of the server's flushed log.
@@ -30,9 +30,9 @@ pub struct ServerResumeState<'a> {
 /// Returns the position to start from, if the stream can continue from the checkpoint `from`. Otherwise fails with
 /// `PositionLost` and the reason. `slot` is the state of the slot `name`, or `None` if that slot does not exist.
 pub fn prove(
-    server: &ServerResumeState<'_>,
+    server: &ServerStateAtResume<'_>,
     name: &str,
-    slot: Option<&SlotState>,
+    slot: Option<&ReplicationSlotState>,
     from: &Checkpoint,
 ) -> Result<Lsn> {
     let lost = |why: String| {
@@ -110,17 +110,17 @@ mod tests {
         }
     }
 
-    fn slot(confirmed: u64) -> SlotState {
-        SlotState {
+    fn slot(confirmed: u64) -> ReplicationSlotState {
+        ReplicationSlotState {
             plugin: Some("pgoutput".into()),
             confirmed: Some(Lsn(confirmed)),
-            ..SlotState::default()
+            ..ReplicationSlotState::default()
         }
     }
 
     struct Case {
         what: &'static str,
-        slot: Option<SlotState>,
+        slot: Option<ReplicationSlotState>,
         flushed: u64,
         forks: &'static [(u32, u64)],
         from: u64,
@@ -132,7 +132,7 @@ mod tests {
 
     fn case(
         what: &'static str,
-        slot: Option<SlotState>,
+        slot: Option<ReplicationSlotState>,
         forks: &'static [(u32, u64)],
         from: u64,
         resumes: bool,
@@ -149,19 +149,19 @@ mod tests {
 
     #[test]
     fn slot_and_server_state_decide_between_resume_and_gap() {
-        let invalidated = SlotState {
+        let invalidated = ReplicationSlotState {
             invalidation: Some("wal_removed".into()),
             ..slot(100)
         };
-        let removed = SlotState {
+        let removed = ReplicationSlotState {
             wal_status: Some("lost".into()),
             ..slot(100)
         };
-        let endangered = SlotState {
+        let endangered = ReplicationSlotState {
             wal_status: Some("unreserved".into()),
             ..slot(100)
         };
-        let unready = SlotState {
+        let unready = ReplicationSlotState {
             confirmed: None,
             ..slot(0)
         };
@@ -240,7 +240,7 @@ mod tests {
                     at: Lsn(at),
                 })
                 .collect();
-            let server = ServerResumeState {
+            let server = ServerStateAtResume {
                 identity: &identity,
                 flushed: Lsn(case.flushed),
                 ancestors: &ancestors,
@@ -262,7 +262,7 @@ mod tests {
     #[test]
     fn position_of_another_server_database_or_slot_is_lost() {
         let identity = identity();
-        let server = ServerResumeState {
+        let server = ServerStateAtResume {
             identity: &identity,
             flushed: Lsn(200),
             ancestors: &[],
@@ -279,7 +279,7 @@ mod tests {
     #[test]
     fn unreadable_position_is_corrupt() {
         let identity = identity();
-        let server = ServerResumeState {
+        let server = ServerStateAtResume {
             identity: &identity,
             flushed: Lsn(200),
             ancestors: &[],

@@ -51,14 +51,14 @@ impl fmt::Display for DatabaseLineage<'_> {
 
 /// What a server says about its past. A standby says only the first.
 #[derive(Default)]
-struct ServerHistory {
+struct ServerWalHistory {
     /// The object id of Teleport's table.
     table: u32,
     timeline: String,
     recovered: Option<Lsn>,
 }
 
-impl ServerHistory {
+impl ServerWalHistory {
     async fn read(client: &Client) -> Result<Self> {
         const SQL: &str = "select coalesce(pg_catalog.to_regclass('kv')::pg_catalog.oid, 0), \
             case when not pg_catalog.pg_is_in_recovery() \
@@ -102,7 +102,7 @@ pub(crate) async fn lineage(
 ) -> Result<String> {
     let client = endpoint.borrow().await?;
     let (identity, history) =
-        tokio::try_join!(head::database_id(&client), ServerHistory::read(&client))?;
+        tokio::try_join!(head::database_id(&client), ServerWalHistory::read(&client))?;
     client.give_back();
 
     let identity = identity.unwrap_or_default();
@@ -125,7 +125,7 @@ pub(crate) async fn next_lineage(
 ) -> Result<Option<(String, Checkpoint)>> {
     let known = DatabaseLineage::parse(known);
     let client = endpoint.borrow().await?;
-    let history = ServerHistory::read(&client).await?;
+    let history = ServerWalHistory::read(&client).await?;
     client.give_back();
 
     let now = history.lineage(known.objects);

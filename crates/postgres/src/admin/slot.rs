@@ -12,7 +12,7 @@ use driftless_core::telemetry::waits::WaitGuard;
 use tokio_postgres::{Client, Row};
 
 use crate::admin::head::{FLUSHED, column};
-use crate::connect::{QueryError, ReplicationConn};
+use crate::connect::{ReplicationCommandError, ReplicationConnection};
 use crate::errors::translate;
 use crate::session::TypedQueries as _;
 use crate::sql_name::{literal, quoted};
@@ -23,7 +23,7 @@ pub(crate) const PLUGIN: &str = "pgoutput";
 
 /// The state of a slot, as the server shows it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct SlotState {
+pub struct ReplicationSlotState {
     /// Output plugin; `None` for a physical slot.
     pub plugin: Option<String>,
     /// The slot's database.
@@ -50,7 +50,7 @@ pub struct SlotState {
     pub is_standby_copy: bool,
 }
 
-impl SlotState {
+impl ReplicationSlotState {
     /// Returns the reason why the slot can no longer be read; `None` if it can.
     pub fn why_unreadable(&self) -> Option<String> {
         match (&self.invalidation, self.wal_status.as_deref()) {
@@ -108,7 +108,7 @@ impl SlotState {
 }
 
 /// Reads the state of the slot `name`; `None` if it does not exist.
-pub async fn inspect(client: &Client, name: &str) -> Result<Option<SlotState>> {
+pub async fn inspect(client: &Client, name: &str) -> Result<Option<ReplicationSlotState>> {
     // Columns that only later versions of PostgreSQL have are read through JSON, where a missing column is null.
     let sql = format!(
         "select s.plugin::text, s.database::text, s.temporary, s.active_pid, a.application_name, s.wal_status, \
@@ -130,7 +130,7 @@ pub async fn inspect(client: &Client, name: &str) -> Result<Option<SlotState>> {
             row.try_get::<_, Option<&str>>(at)
                 .map(|text| text.and_then(|text| text.parse().ok()))
         };
-        Ok(Some(SlotState {
+        Ok(Some(ReplicationSlotState {
             plugin: row.try_get(0)?,
             database: row.try_get(1)?,
             temporary: row.try_get(2)?,
@@ -166,7 +166,7 @@ pub(crate) async fn wait_until_free(
     client: &Client,
     name: &str,
     application_name: &str,
-) -> Result<Option<SlotState>> {
+) -> Result<Option<ReplicationSlotState>> {
     for _ in 0..BUSY_SLOT_POLLS.0 {
         let state = inspect(client, name).await?;
         let reader = state.as_ref().and_then(|state| state.reader.as_ref());
@@ -197,7 +197,7 @@ pub fn statement(name: &str) -> String {
 /// Creates the slot `name`, and returns the position from which it keeps all changes. The server first waits for all
 /// open transactions to end. Meanwhile this function logs those transactions; see `wait_and_log_blockers`.
 pub async fn create(
-    conn: &mut ReplicationConn,
+    conn: &mut ReplicationConnection,
     monitor: &Client,
     name: &str,
     every: Duration,
@@ -226,7 +226,7 @@ pub async fn create(
             .await
         {
             // If the slot exists (42710) or all slots are in use (53400), an ordinary slot would fail too.
-            Err(QueryError::Server(error))
+            Err(ReplicationCommandError::Server(error))
                 if options == FAILOVER && !matches!(&*error.code, "42710" | "53400") =>
             {
                 tracing::warn!(
@@ -247,7 +247,7 @@ pub async fn create(
     })
 }
 
-fn with_advice(error: QueryError, attempt: &str) -> Error {
+fn with_advice(error: ReplicationCommandError, attempt: &str) -> Error {
     let advice = match error.code() {
         // All slots are in use. This is transient, because another program may free a slot at any time.
         Some("53400") => {
@@ -358,10 +358,10 @@ impl WalRetentionLevel {
 mod tests {
     use super::*;
 
-    fn ours() -> SlotState {
-        SlotState {
+    fn ours() -> ReplicationSlotState {
+        ReplicationSlotState {
             plugin: Some(PLUGIN.into()),
-            ..SlotState::default()
+            ..ReplicationSlotState::default()
         }
     }
 
@@ -371,42 +371,42 @@ mod tests {
         assert!(ours().usable_by("s", "driftless s").is_ok());
         for (slot, error_kind) in [
             (
-                SlotState {
+                ReplicationSlotState {
                     plugin: None,
                     ..ours()
                 },
                 ErrorKind::Config,
             ),
             (
-                SlotState {
+                ReplicationSlotState {
                     plugin: Some("wal2json".into()),
                     ..ours()
                 },
                 ErrorKind::Config,
             ),
             (
-                SlotState {
+                ReplicationSlotState {
                     temporary: true,
                     ..ours()
                 },
                 ErrorKind::Config,
             ),
             (
-                SlotState {
+                ReplicationSlotState {
                     reader: Some((7, Some("driftless t".into()))),
                     ..ours()
                 },
                 ErrorKind::Config,
             ),
             (
-                SlotState {
+                ReplicationSlotState {
                     reader: Some((7, None)),
                     ..ours()
                 },
                 ErrorKind::Config,
             ),
             (
-                SlotState {
+                ReplicationSlotState {
                     reader: Some((7, Some("driftless s".into()))),
                     ..ours()
                 },
@@ -423,7 +423,7 @@ mod tests {
 
     #[test]
     fn slot_is_held_back_if_read_log_is_still_kept() {
-        let slot = |retained, confirmed| SlotState {
+        let slot = |retained, confirmed| ReplicationSlotState {
             restart: Some(Lsn(1000)),
             retained: Some(retained),
             confirmed: Some(Lsn(confirmed)),

@@ -18,9 +18,9 @@ use tokio_postgres::Client;
 use crate::admin::head::{self, ServerIdentity};
 use crate::admin::publication;
 use crate::admin::server_settings::{ServerSettings, last_slot, require_decoding};
-use crate::admin::slot::{self, SlotState};
+use crate::admin::slot::{self, ReplicationSlotState};
 use crate::connect::PostgresConnector;
-use crate::connect::feed_connections::FeedConnections;
+use crate::connect::feed_connections::ChangeFeedConnections;
 use crate::errors::translate;
 use crate::options::PostgresOptions;
 use crate::session::TypedQueries as _;
@@ -56,12 +56,12 @@ impl SnapshotPosition {
 /// `tables` must have a usable key. Set `followed` if this process is already reading the slot. The function then does
 /// not wait for the slot to become free.
 pub async fn snapshot_position(
-    connections: &mut FeedConnections,
+    connections: &mut ChangeFeedConnections,
     options: &PostgresOptions,
     tables: &[TableName],
     followed: bool,
 ) -> Result<SnapshotPosition> {
-    let FeedConnections {
+    let ChangeFeedConnections {
         endpoint,
         client,
         replication: conn,
@@ -122,7 +122,7 @@ pub async fn snapshot_position(
             .then(|| "its position predates the last failover or restore".to_owned());
         if let Some(why) = state
             .as_ref()
-            .and_then(SlotState::why_unreadable)
+            .and_then(ReplicationSlotState::why_unreadable)
             .or(outdated)
         {
             tracing::warn!(
@@ -175,7 +175,7 @@ pub(crate) async fn confirmed_checkpoint(
 
 /// Whether the stream's slot can be kept; `false` if a new slot must be created.
 fn usable(
-    state: Option<&SlotState>,
+    state: Option<&ReplicationSlotState>,
     name: &str,
     identity: &ServerIdentity,
     endpoint: &PostgresConnector,
@@ -191,7 +191,7 @@ fn usable(
 /// # Errors
 /// Config or Refused. Transient if an earlier session of this pipeline still holds the slot.
 pub(crate) fn refuse_foreign(
-    state: &SlotState,
+    state: &ReplicationSlotState,
     name: &str,
     ours: &str,
     endpoint: &PostgresConnector,

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use driftless_core::endpoint::FreshLogin;
+use driftless_core::endpoint::NewConnectionProbe;
 use driftless_core::error::{ErrorKind, Result};
 use driftless_core::model::CheckFinding;
 use futures_util::future::join_all;
@@ -24,7 +24,7 @@ use crate::{PostgresConnector, PostgresOptions, SessionSettings};
 const ROUNDS_BEFORE_DROP: u32 = 3;
 
 /// What the fresh logins of one side have seen.
-pub(crate) struct ServerWatch {
+pub(crate) struct ServerSwitchoverWatcher {
     /// When the side was opened. Its stream may log in before the first fresh login succeeds.
     opened: Instant,
     /// Whether a session was used since then, with whose server a fresh login can be compared.
@@ -33,7 +33,7 @@ pub(crate) struct ServerWatch {
     abandoned: Mutex<BTreeMap<(String, Lsn), u32>>,
 }
 
-impl ServerWatch {
+impl ServerSwitchoverWatcher {
     pub(crate) fn new() -> Self {
         Self {
             opened: Instant::now(),
@@ -47,9 +47,9 @@ impl ServerWatch {
         &self,
         endpoint: &PostgresConnector,
         source: Option<&PostgresOptions>,
-    ) -> Result<FreshLogin> {
+    ) -> Result<NewConnectionProbe> {
         let has_moved = || endpoint.has_moved(self.opened);
-        let report = |problem| FreshLogin {
+        let report = |problem| NewConnectionProbe {
             has_moved: has_moved(),
             problem,
         };
@@ -187,14 +187,14 @@ async fn awaited_standbys(
 }
 
 /// Our slot on a standby of the source, as it was left in an earlier timeline.
-struct AbandonedSlot {
+struct AbandonedReplicationSlot {
     server: String,
     client: Client,
     confirmed: Lsn,
     retained: u64,
 }
 
-impl AbandonedSlot {
+impl AbandonedReplicationSlot {
     fn finding(&self, options: &PostgresOptions) -> CheckFinding {
         let name = options.slot();
         CheckFinding::warning(
@@ -213,7 +213,7 @@ async fn abandoned_slots(
     feed: &PostgresConnector,
     source: &Client,
     options: &PostgresOptions,
-) -> Vec<AbandonedSlot> {
+) -> Vec<AbandonedReplicationSlot> {
     let servers = feed.each_server();
     if servers.len() < 2 {
         return Vec::new();
@@ -236,7 +236,7 @@ async fn abandoned_slot(
     server: PostgresConnector,
     source: &Client,
     options: &PostgresOptions,
-) -> Result<Option<AbandonedSlot>> {
+) -> Result<Option<AbandonedReplicationSlot>> {
     let client = server.session(&SessionSettings::ADMIN).await?;
     let state = slot::inspect(&client, &options.slot())
         .await?
@@ -263,7 +263,7 @@ async fn abandoned_slot(
         .await?
         .and_then(|slot| slot.confirmed);
     let is_abandoned = fork.is_some_and(|fork| confirmed <= fork.at && current > Some(fork.at));
-    Ok(is_abandoned.then(|| AbandonedSlot {
+    Ok(is_abandoned.then(|| AbandonedReplicationSlot {
         server: server.info().targets[0].to_string(),
         client,
         confirmed,

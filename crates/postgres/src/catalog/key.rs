@@ -8,7 +8,7 @@
 //! changes one after the other, one row would overwrite the other.
 
 use crate::sql_name::quoted;
-use crate::table_shape::{ColumnShape, ReplicaIdentity, TableShape};
+use crate::table_shape::{ColumnDefinition, ReplicaIdentity, TableDefinition};
 
 /// The properties of an index that decide whether it is a usable key.
 #[derive(Clone, Debug, Default)]
@@ -26,8 +26,8 @@ pub(crate) struct KeyIndexCandidate {
 
 impl KeyIndexCandidate {
     /// Returns why this index of the table `shape` is not a usable key; `None` if it is one.
-    fn flaw(&self, shape: &TableShape) -> Option<&'static str> {
-        let all = |test: fn(&ColumnShape) -> bool| {
+    fn flaw(&self, shape: &TableDefinition) -> Option<&'static str> {
+        let all = |test: fn(&ColumnDefinition) -> bool| {
             self.columns.iter().all(|&number| {
                 shape
                     .all_columns()
@@ -64,7 +64,7 @@ impl KeyIndexCandidate {
 /// # Errors
 /// The reason why the table has no usable key, and how to fix that.
 pub(crate) fn choose<'c>(
-    shape: &TableShape,
+    shape: &TableDefinition,
     candidates: &'c [KeyIndexCandidate],
     partition_fixes: &[String],
     tail: bool,
@@ -104,7 +104,7 @@ pub(crate) fn choose<'c>(
 
 /// Fails unless the server logs this key with every change.
 fn require_logged_key(
-    shape: &TableShape,
+    shape: &TableDefinition,
     key: &KeyIndexCandidate,
     partition_fixes: &[String],
 ) -> Result<(), String> {
@@ -157,19 +157,19 @@ mod tests {
         }
     }
 
-    fn table() -> TableShape {
-        let column = |number| ColumnShape {
+    fn table() -> TableDefinition {
+        let column = |number| ColumnDefinition {
             number,
             not_null: number != 2,
-            ..ColumnShape::default()
+            ..ColumnDefinition::default()
         };
-        TableShape {
+        TableDefinition {
             columns: [1, 2, 4].map(column).into(),
             generated: vec![GeneratedColumn {
                 column: column(3),
                 is_virtual: false,
             }],
-            ..TableShape::default()
+            ..TableDefinition::default()
         }
     }
 
@@ -187,7 +187,7 @@ mod tests {
             },
         ];
         assert_eq!(choose(&table(), &candidates, &[], true).unwrap().name, "p");
-        let named = TableShape {
+        let named = TableDefinition {
             identity: ReplicaIdentity::Index,
             ..table()
         };
@@ -236,20 +236,20 @@ mod tests {
             primary: true,
             ..index("p")
         }];
-        let follow = |shape: TableShape, partition_fixes: &[String]| {
+        let follow = |shape: TableDefinition, partition_fixes: &[String]| {
             choose(&shape, &primary, partition_fixes, false).unwrap();
             choose(&shape, &primary, partition_fixes, true).map(|_| ())
         };
         follow(table(), &[]).unwrap();
         follow(
-            TableShape {
+            TableDefinition {
                 identity: ReplicaIdentity::Full,
                 ..table()
             },
             &[],
         )
         .unwrap();
-        let unidentified = TableShape {
+        let unidentified = TableDefinition {
             identity: ReplicaIdentity::Nothing,
             ..table()
         };
@@ -260,7 +260,7 @@ mod tests {
         );
         assert!(
             follow(
-                TableShape {
+                TableDefinition {
                     unlogged: true,
                     ..table()
                 },

@@ -21,12 +21,12 @@ pub use pattern::{TablePattern, covers};
 pub(crate) use read::version;
 use tokio_postgres::Client;
 
-use self::query::TableSelection;
+use self::query::CatalogQueryTables;
 use crate::errors::LOCKED;
 use crate::kv_row;
 use crate::options::PostgresOptions;
 use crate::session::TypedQueries as _;
-use crate::table_shape::TableShape;
+use crate::table_shape::TableDefinition;
 
 /// Expands to SQL that names the equality of the B-tree operator class `oc` for which `$condition` holds, or is null if
 /// a plain `=` finds it. An extension's operator may be outside the search path.
@@ -47,14 +47,14 @@ pub(crate) use equality;
 
 /// Which tables of a database driftless replicates.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum TableScope {
+pub enum ReplicatedTableScope {
     /// Teleport's `kv`, in the first schema of the search path that has it.
     Teleport,
     /// The tables that these patterns cover, see [`covers`].
     Raw(Vec<TablePattern>),
 }
 
-impl TableScope {
+impl ReplicatedTableScope {
     /// Returns the tables that the configuration names.
     ///
     /// # Errors
@@ -74,13 +74,13 @@ impl TableScope {
 
 /// What the caller needs the tables for. This decides which tables are refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum CatalogPurpose {
+pub enum CatalogReadPurpose {
     /// The caller reads the existing rows.
     Scan,
     /// The caller reads the rows and follows their changes. The server must log the key of every change.
     Tail,
     /// The caller writes rows to a destination's table. It needs only the columns, because it uses the key of the
-    /// source's table. So no table is refused; a table without a usable key gets an empty `TableShape::key`.
+    /// source's table. So no table is refused; a table without a usable key gets an empty `TableDefinition::key`.
     Columns,
 }
 
@@ -97,19 +97,19 @@ pub struct UnsupportedTable {
 
 /// The tables that were found: those that can be replicated, and those that cannot.
 #[derive(Clone, Debug, Default)]
-pub struct FoundTables {
+pub struct DiscoveredTables {
     /// The tables that can be replicated, sorted by name.
-    pub tables: Vec<TableShape>,
+    pub tables: Vec<TableDefinition>,
     /// The tables that cannot be replicated.
     pub refused: Vec<UnsupportedTable>,
 }
 
-impl FoundTables {
+impl DiscoveredTables {
     /// Returns the tables, or fails if any table cannot be replicated.
     ///
     /// # Errors
     /// Config, naming all refused tables at once.
-    pub fn all(self) -> Result<Vec<TableShape>> {
+    pub fn all(self) -> Result<Vec<TableDefinition>> {
         if self.refused.is_empty() {
             return Ok(self.tables);
         }
@@ -134,12 +134,12 @@ impl FoundTables {
 /// table differs from what Teleport creates.
 pub async fn find(
     client: &Client,
-    scope: &TableScope,
-    need: CatalogPurpose,
-) -> Result<FoundTables> {
+    scope: &ReplicatedTableScope,
+    need: CatalogReadPurpose,
+) -> Result<DiscoveredTables> {
     in_transaction(client, || async move {
         let patterns = match scope {
-            TableScope::Teleport => {
+            ReplicatedTableScope::Teleport => {
                 let found = teleport(client, need).await?;
                 let is_missing = found.tables.is_empty() && found.refused.is_empty();
                 return if is_missing {
@@ -148,10 +148,10 @@ pub async fn find(
                     Ok(found)
                 };
             }
-            TableScope::Raw(patterns) => patterns,
+            ReplicatedTableScope::Raw(patterns) => patterns,
         };
         let (oids, mut refused) = read::matching(client, patterns).await?;
-        let mut found = read::tables(client, TableSelection::Oids(&oids), need).await?;
+        let mut found = read::tables(client, CatalogQueryTables::Oids(&oids), need).await?;
         refused.append(&mut found.refused);
         found.refused = refused;
         let binary = binary_is_portable(&found.tables) && read::version(client).await? >= 140_000;
@@ -169,12 +169,16 @@ pub async fn find(
 /// missing. Do not call it within a transaction.
 pub(crate) async fn counterparts(
     client: &Client,
-    sources: &[TableShape],
-) -> Result<Vec<TableShape>> {
+    sources: &[TableDefinition],
+) -> Result<Vec<TableDefinition>> {
     in_transaction(client, || async move {
         let oids = read::named(client, sources).await?;
-        let mut found =
-            read::tables(client, TableSelection::Oids(&oids), CatalogPurpose::Columns).await?;
+        let mut found = read::tables(
+            client,
+            CatalogQueryTables::Oids(&oids),
+            CatalogReadPurpose::Columns,
+        )
+        .await?;
         for shape in &mut found.tables {
             let source = sources
                 .iter()
@@ -194,9 +198,9 @@ pub(crate) async fn counterparts(
 ///
 /// # Errors
 /// Config if the table differs from what Teleport creates.
-pub(crate) async fn teleport_counterpart(client: &Client) -> Result<Option<TableShape>> {
+pub(crate) async fn teleport_counterpart(client: &Client) -> Result<Option<TableDefinition>> {
     Ok(
-        in_transaction(client, || teleport(client, CatalogPurpose::Scan))
+        in_transaction(client, || teleport(client, CatalogReadPurpose::Scan))
             .await?
             .all()?
             .pop(),
@@ -205,8 +209,8 @@ pub(crate) async fn teleport_counterpart(client: &Client) -> Result<Option<Table
 
 /// Reads the definition of Teleport's table, if there is one. The definition always says that rows are in
 /// binary form. If a server streams rows as text, [`kv_row::KvColumnIndexes::to_binary`] converts them.
-async fn teleport(client: &Client, need: CatalogPurpose) -> Result<FoundTables> {
-    let mut found = read::tables(client, TableSelection::Teleport, need).await?;
+async fn teleport(client: &Client, need: CatalogReadPurpose) -> Result<DiscoveredTables> {
+    let mut found = read::tables(client, CatalogQueryTables::Teleport, need).await?;
     for shape in &mut found.tables {
         kv_row::KvColumnIndexes::of(shape)?;
         shape.flat_key = true;
@@ -227,7 +231,7 @@ async fn teleport(client: &Client, need: CatalogPurpose) -> Result<FoundTables> 
 }
 
 /// Gives the sink's table `shape` the same key and row format (text or binary) as the source's table.
-fn adopt_key_and_format(shape: &mut TableShape, source: &TableShape) {
+fn adopt_key_and_format(shape: &mut TableDefinition, source: &TableDefinition) {
     shape.flat_key = source.flat_key;
     shape.binary = source.binary;
     let key = source
@@ -243,10 +247,18 @@ fn adopt_key_and_format(shape: &mut TableShape, source: &TableShape) {
 
 /// Reads the definitions of the tables `oids`, which must not be partitions. `binary` says whether the source encodes
 /// rows in binary form. Do not call it within a transaction.
-pub(crate) async fn by_oid(client: &Client, oids: &[u32], binary: bool) -> Result<FoundTables> {
+pub(crate) async fn by_oid(
+    client: &Client,
+    oids: &[u32],
+    binary: bool,
+) -> Result<DiscoveredTables> {
     in_transaction(client, || async move {
-        let mut found =
-            read::tables(client, TableSelection::Oids(oids), CatalogPurpose::Tail).await?;
+        let mut found = read::tables(
+            client,
+            CatalogQueryTables::Oids(oids),
+            CatalogReadPurpose::Tail,
+        )
+        .await?;
         found
             .tables
             .iter_mut()
@@ -256,14 +268,14 @@ pub(crate) async fn by_oid(client: &Client, oids: &[u32], binary: bool) -> Resul
     .await
 }
 
-/// Whether another server can read the binary form of every column, see [`TableShape::portable`]. Does not check that the
+/// Whether another server can read the binary form of every column, see [`TableDefinition::portable`]. Does not check that the
 /// source can stream binary, which needs PostgreSQL 14.
-pub fn binary_is_portable(tables: &[TableShape]) -> bool {
+pub fn binary_is_portable(tables: &[TableDefinition]) -> bool {
     tables.iter().all(|shape| shape.portable)
 }
 
 /// Sets whether a table's rows are encoded as binary or as text. A column whose type has no binary form stays text.
-pub(crate) fn set_form(shape: &mut TableShape, binary: bool) {
+pub(crate) fn set_form(shape: &mut TableDefinition, binary: bool) {
     shape.binary = binary;
     shape
         .columns

@@ -40,13 +40,13 @@ pub(super) async fn one(client: &Client, sql: &str) -> Result<Row> {
 
 /// The tables that a query of the catalog is about. The query calls their object ids `$1`.
 #[derive(Clone, Copy)]
-pub(super) enum TableSelection<'a> {
+pub(super) enum CatalogQueryTables<'a> {
     Oids(&'a [u32]),
     /// The table `kv` in the search path, if there is one. The server keeps its id, which saves a round trip.
     Teleport,
 }
 
-impl TableSelection<'_> {
+impl CatalogQueryTables<'_> {
     /// Runs `sql`, in which `$2` stands for `more`.
     pub(super) async fn query(self, client: &Client, sql: &str, more: &[u32]) -> Result<Vec<Row>> {
         let (sql, oids) = match self {

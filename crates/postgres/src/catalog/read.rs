@@ -7,14 +7,14 @@ use tokio_postgres::{Client, Row};
 
 use super::key::{self, KeyIndexCandidate};
 use super::pattern::{TablePattern, covers};
-use super::query::{TableSelection, get, letter, one, query};
+use super::query::{CatalogQueryTables, get, letter, one, query};
 use super::types::TypeCatalog;
-use super::{CatalogPurpose, FoundTables, UnsupportedTable};
+use super::{CatalogReadPurpose, DiscoveredTables, UnsupportedTable};
 use crate::session::TypedQueries as _;
 use crate::sql_name;
 use crate::table_shape::{
-    ColumnSequence, ColumnShape, GeneratedColumn, IndexShape, ReplicaIdentity, TableConstraint,
-    TableShape,
+    ColumnDefinition, ColumnSequence, GeneratedColumn, IndexDefinition, ReplicaIdentity,
+    TableConstraint, TableDefinition,
 };
 
 /// `ATTACH PARTITION` updates the catalog's rows of a table's columns. So a table was created as a partition if one of
@@ -259,7 +259,7 @@ fn add_children(rows: &[Row], patterns: &[TablePattern], oids: &mut Vec<u32>) ->
 }
 
 /// Returns the object ids of the existing tables that have the same names as `shapes`.
-pub(super) async fn named(client: &Client, shapes: &[TableShape]) -> Result<Vec<u32>> {
+pub(super) async fn named(client: &Client, shapes: &[TableDefinition]) -> Result<Vec<u32>> {
     let rows = query(client, NAMES, &[]).await?;
     let mut oids = Vec::new();
     for row in &rows {
@@ -278,9 +278,9 @@ pub(super) async fn named(client: &Client, shapes: &[TableShape]) -> Result<Vec<
 /// Reads the definitions of `tables`, sorted by name. Empties the search path for the rest of the transaction.
 pub(super) async fn tables(
     client: &Client,
-    tables: TableSelection<'_>,
-    need: CatalogPurpose,
-) -> Result<FoundTables> {
+    tables: CatalogQueryTables<'_>,
+    need: CatalogReadPurpose,
+) -> Result<DiscoveredTables> {
     client.send(
         "select set_config('driftless.kv', format('{%s}', to_regclass('kv')::oid), true); set local search_path to ''",
     );
@@ -299,7 +299,7 @@ pub(super) async fn tables(
     let sequences = sequences?;
     let tables = tables?;
     let types = types?;
-    let mut parts: BTreeMap<u32, PartialTableShape> = BTreeMap::new();
+    let mut parts: BTreeMap<u32, PartialTableDefinition> = BTreeMap::new();
     let of = |row: &Row| get::<u32>(row, 0);
     for row in &columns {
         parts.entry(of(row)?).or_default().column(row, &types)?;
@@ -328,7 +328,7 @@ pub(super) async fn tables(
             .sequences
             .push(sequence(row)?);
     }
-    let mut found = FoundTables::default();
+    let mut found = DiscoveredTables::default();
     for row in &tables {
         match parts
             .remove(&of(row)?)
@@ -344,14 +344,14 @@ pub(super) async fn tables(
 
 /// The parts of a table's definition that are collected before its key is chosen.
 #[derive(Default)]
-struct PartialTableShape {
-    shape: TableShape,
+struct PartialTableDefinition {
+    shape: TableDefinition,
     /// The table's indexes, one of which may become its key.
     candidates: Vec<KeyIndexCandidate>,
     not_portable: bool,
 }
 
-impl PartialTableShape {
+impl PartialTableDefinition {
     fn column(&mut self, row: &Row, types: &TypeCatalog) -> Result<()> {
         let type_oid: u32 = get(row, 3)?;
         let (base_oid, base) = types.base(type_oid);
@@ -360,7 +360,7 @@ impl PartialTableShape {
         })?;
         let identity: Option<&str> = get(row, 7)?;
         let generated: Option<&str> = get(row, 8)?;
-        let column = ColumnShape {
+        let column = ColumnDefinition {
             name: get(row, 2)?,
             number: get(row, 1)?,
             type_oid,
@@ -414,7 +414,7 @@ impl PartialTableShape {
             // The build of this index has failed or is still running, so the index may not cover all rows.
             self.shape.invalid.push(candidate.name.clone());
         } else if !belongs_to_constraint {
-            let index = IndexShape {
+            let index = IndexDefinition {
                 name: candidate.name.clone(),
                 unique: candidate.unique,
                 definition: get(row, 10)?,
@@ -431,8 +431,8 @@ impl PartialTableShape {
     fn finish(
         self,
         row: &Row,
-        need: CatalogPurpose,
-    ) -> Result<Result<TableShape, UnsupportedTable>> {
+        need: CatalogReadPurpose,
+    ) -> Result<Result<TableDefinition, UnsupportedTable>> {
         let Self {
             mut shape,
             candidates,
@@ -458,10 +458,10 @@ impl PartialTableShape {
             &shape,
             &candidates,
             &partition_fixes,
-            need == CatalogPurpose::Tail,
+            need == CatalogReadPurpose::Tail,
         ) {
             Ok(key) => key,
-            Err(_) if need == CatalogPurpose::Columns => return Ok(Ok(shape)),
+            Err(_) if need == CatalogReadPurpose::Columns => return Ok(Ok(shape)),
             Err(why) => {
                 return Ok(Err(UnsupportedTable {
                     table: shape.full_name(),

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use driftless_core::error::Result;
 use tokio_postgres::Client;
 
-use super::query::{TableSelection, get, letter};
+use super::query::{CatalogQueryTables, get, letter};
 use crate::table_shape::{UserType, UserTypeKind};
 
 /// Object ids below this value are the same on every server; higher ones may differ.
@@ -81,15 +81,15 @@ pub(crate) struct TypeCatalog(BTreeMap<u32, CatalogType>);
 
 impl TypeCatalog {
     /// Reads the types of the columns of `tables`, and the types that they consist of.
-    pub(super) async fn read(client: &Client, mut tables: TableSelection<'_>) -> Result<Self> {
+    pub(super) async fn read(client: &Client, mut tables: CatalogQueryTables<'_>) -> Result<Self> {
         let mut types = BTreeMap::new();
         let mut unread = Vec::<u32>::new();
         for _ in 0..MAX_DEPTH {
             unread.retain(|oid| *oid != 0 && !types.contains_key(oid));
-            if unread.is_empty() && matches!(tables, TableSelection::Oids([])) {
+            if unread.is_empty() && matches!(tables, CatalogQueryTables::Oids([])) {
                 break;
             }
-            let rows = std::mem::replace(&mut tables, TableSelection::Oids(&[]))
+            let rows = std::mem::replace(&mut tables, CatalogQueryTables::Oids(&[]))
                 .query(client, SQL, &unread)
                 .await?;
             unread.clear();

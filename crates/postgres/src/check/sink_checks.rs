@@ -7,7 +7,7 @@ use driftless_core::model::{CheckFinding, DataLayout};
 use tokio_postgres::Client;
 
 use crate::admin::server_settings::{HostingProvider, ServerSettings};
-use crate::catalog::{TableScope, covers};
+use crate::catalog::{ReplicatedTableScope, covers};
 use crate::destination::session::guard;
 use crate::errors::translate;
 use crate::options::PostgresOptions;
@@ -232,7 +232,7 @@ pub(crate) async fn rights(
     facts: &ServerSettings,
 ) -> Result<Vec<CheckFinding>> {
     let role = quoted(&facts.role);
-    let scope = TableScope::of(options)?;
+    let scope = ReplicatedTableScope::of(options)?;
     // Teleport finds its table through the search path.
     let sql = "select n.nspname::text, c.relname::text, \
            pg_catalog.has_table_privilege(c.oid, 'select') and pg_catalog.has_table_privilege(c.oid, 'insert') \
@@ -256,8 +256,8 @@ pub(crate) async fn rights(
         };
         let owner: Option<String> = row.try_get(5).map_err(failed)?;
         let is_replicated = match &scope {
-            TableScope::Teleport => teleport,
-            TableScope::Raw(patterns) => {
+            ReplicatedTableScope::Teleport => teleport,
+            ReplicatedTableScope::Raw(patterns) => {
                 patterns.is_empty() || covers(patterns, &table.schema, &table.name)
             }
         };

@@ -9,14 +9,14 @@ use tokio_postgres::Client;
 use crate::admin::server_settings::{HostingProvider, ServerSettings};
 use crate::admin::slot::{self, WalRetentionLevel};
 use crate::admin::{publication, snapshot_position};
-use crate::catalog::{self, CatalogPurpose, TableScope};
+use crate::catalog::{self, CatalogReadPurpose, ReplicatedTableScope};
 use crate::connect::PostgresConnector;
 use crate::errors::translate;
 use crate::options::PostgresOptions;
 use crate::raw::sequences::lookup::find_sequences;
 use crate::session::TypedQueries as _;
 use crate::sql_name::{TableName, quoted};
-use crate::table_shape::TableShape;
+use crate::table_shape::TableDefinition;
 
 /// Checks whether the role may open a replication connection, by trying it.
 pub(crate) async fn replication_right(
@@ -118,9 +118,9 @@ pub(crate) async fn tables(
     client: &Client,
     options: &PostgresOptions,
 ) -> Result<Vec<CheckFinding>> {
-    let scope = TableScope::of(options)?;
+    let scope = ReplicatedTableScope::of(options)?;
     let mut findings = keyless_tables(client, options).await?;
-    let found = catalog::find(client, &scope, CatalogPurpose::Tail).await?;
+    let found = catalog::find(client, &scope, CatalogReadPurpose::Tail).await?;
     findings.extend(found.refused.iter().map(|refusal| {
         let leave_out = format!(
             "change the table, or leave it out: add \"!{}\" to `tables`",
@@ -131,7 +131,11 @@ pub(crate) async fn tables(
             leave_out,
         )
     }));
-    let wanted: BTreeSet<_> = found.tables.iter().map(TableShape::table_name).collect();
+    let wanted: BTreeSet<_> = found
+        .tables
+        .iter()
+        .map(TableDefinition::table_name)
+        .collect();
     if wanted.is_empty() {
         return Ok(findings);
     }
@@ -177,7 +181,7 @@ pub(crate) async fn tables(
             "alter role <role> bypassrls; -- or read as the table's owner",
         )
     }));
-    if let TableScope::Raw(patterns) = &scope {
+    if let ReplicatedTableScope::Raw(patterns) = &scope {
         let tables: Vec<u32> = found.tables.iter().map(|shape| shape.oid).collect();
         findings.extend(find_sequences(client, &tables, patterns).await?.refused.into_iter().map(|sequence| {
             CheckFinding::warning(

@@ -14,13 +14,15 @@ use postgres_protocol::authentication::sasl::{self, ScramSha256};
 use postgres_protocol::message::backend::{AuthenticationSaslBody, Message};
 use postgres_protocol::message::frontend;
 
-use crate::connect::conninfo::{ChannelBinding, ConnInfo};
-use crate::connect::replication::{QueryError, ReplicationConn, protocol_violation};
+use crate::connect::conninfo::{ChannelBinding, PostgresConnectionInfo};
+use crate::connect::replication::{
+    ReplicationCommandError, ReplicationConnection, protocol_violation,
+};
 use crate::errors::{NO_PASSWORD, SafeErrorFields};
 
 /// The credentials of a login.
 pub(crate) struct LoginCredentials<'a> {
-    pub info: &'a ConnInfo,
+    pub info: &'a PostgresConnectionInfo,
     pub application_name: &'a str,
     /// Password or token, if there is one.
     pub password: Option<&'a SecretString>,
@@ -28,10 +30,10 @@ pub(crate) struct LoginCredentials<'a> {
 
 /// Sends the start-up message and logs in. Returns when the server is ready for a query.
 pub(crate) async fn start(
-    conn: &mut ReplicationConn,
+    conn: &mut ReplicationConnection,
     parameters: &[(&str, &str)],
     credentials: &LoginCredentials<'_>,
-) -> Result<(), QueryError> {
+) -> Result<(), ReplicationCommandError> {
     let mut message = BytesMut::new();
     frontend::startup_message(parameters.iter().copied(), &mut message).map_err(|_| {
         Error::config("the user name, the database name or an option holds a zero byte")
@@ -48,9 +50,9 @@ pub(crate) async fn start(
 }
 
 async fn authenticate(
-    conn: &mut ReplicationConn,
+    conn: &mut ReplicationConnection,
     credentials: &LoginCredentials<'_>,
-) -> Result<(), QueryError> {
+) -> Result<(), ReplicationCommandError> {
     let allow_unbound = |why: &str| match credentials.info.channel_binding {
         ChannelBinding::Require => Err(no_channel_binding(why)),
         _ => Ok(()),
@@ -85,11 +87,11 @@ async fn authenticate(
     }
 }
 
-async fn next(conn: &mut ReplicationConn) -> Result<Message, QueryError> {
+async fn next(conn: &mut ReplicationConnection) -> Result<Message, ReplicationCommandError> {
     match conn.receive().await? {
-        Message::ErrorResponse(body) => Err(QueryError::Server(SafeErrorFields::from_fields(
-            body.fields(),
-        ))),
+        Message::ErrorResponse(body) => Err(ReplicationCommandError::Server(
+            SafeErrorFields::from_fields(body.fields()),
+        )),
         message => Ok(message),
     }
 }
@@ -101,7 +103,7 @@ fn password<'a>(credentials: &LoginCredentials<'a>) -> Result<&'a [u8]> {
         .ok_or_else(|| Error::config(NO_PASSWORD))
 }
 
-async fn send_password(conn: &mut ReplicationConn, password: &[u8]) -> Result<()> {
+async fn send_password(conn: &mut ReplicationConnection, password: &[u8]) -> Result<()> {
     let mut message = BytesMut::new();
     frontend::password_message(password, &mut message)
         .map_err(|_| Error::config("the password holds a zero byte"))?;
@@ -109,10 +111,10 @@ async fn send_password(conn: &mut ReplicationConn, password: &[u8]) -> Result<()
 }
 
 async fn scram(
-    conn: &mut ReplicationConn,
+    conn: &mut ReplicationConnection,
     offered: &AuthenticationSaslBody,
     credentials: &LoginCredentials<'_>,
-) -> Result<(), QueryError> {
+) -> Result<(), ReplicationCommandError> {
     let mut plain = false;
     let mut plus = false;
     let mut mechanisms = offered.mechanisms();
@@ -164,11 +166,11 @@ async fn scram(
         .map_err(|_| server_proof_failed().into())
 }
 
-fn no_channel_binding(why: &str) -> QueryError {
+fn no_channel_binding(why: &str) -> ReplicationCommandError {
     Error::config(format!("channel_binding=require is not met: {why}")).into()
 }
 
-fn unsupported(why: &str) -> QueryError {
+fn unsupported(why: &str) -> ReplicationCommandError {
     Error::config(format!(
         "{why}; in pg_hba.conf, ask for scram-sha-256 or a client certificate"
     ))

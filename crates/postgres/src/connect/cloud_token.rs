@@ -24,14 +24,14 @@ type EnvLookup<'a> = &'a (dyn Fn(&str) -> Option<String> + Sync);
 const ANSWER_MAX: usize = 256 << 10;
 
 /// It may hold secrets, so it is never shown.
-enum TokenRequest {
+enum CloudTokenRequest {
     /// A GET of this URL with this header. The machine's own service is never behind a proxy.
     Metadata(String, &'static str, String),
     /// A POST of this form to this URL, over TLS, and through the proxy of the environment.
     Form(String, String),
 }
 
-impl TokenRequest {
+impl CloudTokenRequest {
     /// Returns the status and the body of the answer.
     async fn send(self) -> reqwest::Result<(u16, Vec<u8>)> {
         let client = reqwest::Client::builder().redirect(reqwest::redirect::Policy::none());
@@ -59,7 +59,7 @@ impl TokenRequest {
 }
 
 #[derive(Deserialize)]
-struct TokenResponse {
+struct CloudTokenResponse {
     access_token: String,
 }
 
@@ -96,7 +96,7 @@ pub(crate) async fn fetch(mode: AuthMode, env: EnvLookup<'_>) -> Result<SecretSt
             Error::config(error)
         });
     }
-    let answer: TokenResponse = serde_json::from_slice(&body).map_err(|_| {
+    let answer: CloudTokenResponse = serde_json::from_slice(&body).map_err(|_| {
         Error::transient(format!(
             "cannot {attempt}: the answer holds no access_token"
         ))
@@ -104,7 +104,7 @@ pub(crate) async fn fetch(mode: AuthMode, env: EnvLookup<'_>) -> Result<SecretSt
     Ok(SecretString::new(answer.access_token))
 }
 
-fn google(env: EnvLookup<'_>) -> Result<TokenRequest> {
+fn google(env: EnvLookup<'_>) -> Result<CloudTokenRequest> {
     if env("GOOGLE_APPLICATION_CREDENTIALS").is_some() {
         return Err(Error::config(format!(
             "cannot {GOOGLE_ATTEMPT}: driftless does not read key files (GOOGLE_APPLICATION_CREDENTIALS); run with a \
@@ -116,14 +116,14 @@ fn google(env: EnvLookup<'_>) -> Result<TokenRequest> {
     let scope = encode(GOOGLE_SCOPE);
     let path =
         format!("/computeMetadata/v1/instance/service-accounts/default/token?scopes={scope}");
-    Ok(TokenRequest::Metadata(
+    Ok(CloudTokenRequest::Metadata(
         format!("http://{host}{path}"),
         "Metadata-Flavor",
         "Google".to_owned(),
     ))
 }
 
-fn azure(env: EnvLookup<'_>, read: &dyn Fn(&str) -> Option<String>) -> Result<TokenRequest> {
+fn azure(env: EnvLookup<'_>, read: &dyn Fn(&str) -> Option<String>) -> Result<CloudTokenRequest> {
     let client = env("AZURE_CLIENT_ID");
     if let (Some(tenant), Some(client)) = (env("AZURE_TENANT_ID"), &client) {
         let proof = if let Some(secret) = env("AZURE_CLIENT_SECRET") {
@@ -151,7 +151,7 @@ fn azure(env: EnvLookup<'_>, read: &dyn Fn(&str) -> Option<String>) -> Result<To
                 encode(client)
             );
             let path = format!("/{}/oauth2/v2.0/token", encode(&tenant));
-            return Ok(TokenRequest::Form(
+            return Ok(CloudTokenRequest::Form(
                 authority.trim_end_matches('/').to_owned() + &path,
                 body,
             ));
@@ -163,7 +163,7 @@ fn azure(env: EnvLookup<'_>, read: &dyn Fn(&str) -> Option<String>) -> Result<To
     let resource = encode(AZURE_RESOURCE);
     if let (Some(url), Some(header)) = (env("IDENTITY_ENDPOINT"), env("IDENTITY_HEADER")) {
         let path = format!("?api-version=2019-08-01&resource={resource}{identity}");
-        return Ok(TokenRequest::Metadata(
+        return Ok(CloudTokenRequest::Metadata(
             url + &path,
             "X-IDENTITY-HEADER",
             header,
@@ -174,7 +174,7 @@ fn azure(env: EnvLookup<'_>, read: &dyn Fn(&str) -> Option<String>) -> Result<To
     let path = format!(
         "/metadata/identity/oauth2/token?api-version=2018-02-01&resource={resource}{identity}"
     );
-    Ok(TokenRequest::Metadata(
+    Ok(CloudTokenRequest::Metadata(
         host.trim_end_matches('/').to_owned() + &path,
         "Metadata",
         "true".to_owned(),
@@ -228,8 +228,8 @@ mod tests {
             ),
         ] {
             let request = azure(&env(&[&identity[..], more].concat()), &read).unwrap();
-            let (TokenRequest::Metadata(asked, _, sent) | TokenRequest::Form(asked, sent)) =
-                request;
+            let (CloudTokenRequest::Metadata(asked, _, sent)
+            | CloudTokenRequest::Form(asked, sent)) = request;
             assert!(asked.starts_with(url), "{asked}");
             assert!(sent.contains(body));
         }

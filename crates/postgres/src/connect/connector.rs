@@ -21,13 +21,15 @@ use tokio_postgres::Client;
 use tokio_postgres::error::SqlState;
 
 use crate::connect::auth::LoginCredentials;
-use crate::connect::conninfo::{ConnInfo, Host, HostTarget, SslMode, TargetSession};
-use crate::connect::dial::{self, ConnectFailure, TlsAttempt};
+use crate::connect::conninfo::{
+    Host, HostTarget, PostgresConnectionInfo, SslMode, TargetSessionAttrs,
+};
+use crate::connect::dial::{self, ConnectFailure, TlsAttemptMode};
 use crate::connect::login::{
-    DriverLogin, LoginHandshake, ServerWriteMode, WireLogin, announced_pid,
+    DriverLogin, LoginHandshake, ServerWriteMode, WireProtocolLogin, announced_pid,
 };
 use crate::connect::pooler::{self, PoolerKind};
-use crate::connect::replication::{QueryError, ReplicationConn};
+use crate::connect::replication::{ReplicationCommandError, ReplicationConnection};
 use crate::connect::tls::TlsSetup;
 use crate::connect::{cloud_token, dsn_parser, passfile, service_file};
 use crate::errors::{self, translate};
@@ -37,11 +39,11 @@ use crate::session::{PooledSession, SessionPool, SessionSettings, TypedQueries a
 
 /// A PostgreSQL database to connect to: the parsed connection string, and how to log in. Cheap to clone.
 #[derive(Clone)]
-pub struct PostgresConnector(Arc<ConnectorInner>);
+pub struct PostgresConnector(Arc<PostgresConnectorInner>);
 
 #[derive(Clone)]
-struct ConnectorInner {
-    info: ConnInfo,
+struct PostgresConnectorInner {
+    info: PostgresConnectionInfo,
     auth: AuthMode,
     application_name: String,
     /// The connection string as configured. driftless rereads its `${file:…}` references to get a rotated password.
@@ -53,11 +55,11 @@ struct ConnectorInner {
     /// The endpoint of `change_feed_conn_string`, if that is set and this is the one of `conn_string`.
     feed: Option<PostgresConnector>,
     /// For [`AuthMode::AwsRds`].
-    aws: Arc<OnceCell<driftless_aws::AwsSession>>,
+    aws: Arc<OnceCell<driftless_aws::SharedAwsConfig>>,
 }
 
 /// A new session that has its settings.
-struct PreparedSession {
+struct ConfiguredSession {
     client: Client,
     /// The id of its server process.
     pid: i32,
@@ -110,7 +112,7 @@ impl PostgresConnector {
         let plain = Self::from_info(parse(conn_string)?, options.auth_mode, &options.pipeline);
         let pool = options.pool.clone();
         let login = format!("{} {conn_string}", options.pipeline).into();
-        Ok(Self(Arc::new(ConnectorInner {
+        Ok(Self(Arc::new(PostgresConnectorInner {
             configured,
             pool,
             login,
@@ -121,13 +123,13 @@ impl PostgresConnector {
     }
 
     /// Creates an endpoint from a parsed connection string.
-    pub fn from_info(info: ConnInfo, auth: AuthMode, pipeline: &str) -> Self {
+    pub fn from_info(info: PostgresConnectionInfo, auth: AuthMode, pipeline: &str) -> Self {
         let application_name = info
             .application_name
             .clone()
             .unwrap_or_else(|| format!("driftless {pipeline}"));
         let (limits, configured, pool, login) = Default::default();
-        Self(Arc::new(ConnectorInner {
+        Self(Arc::new(PostgresConnectorInner {
             info,
             auth,
             application_name,
@@ -147,12 +149,12 @@ impl PostgresConnector {
 
     /// Returns the endpoint of another database on the same server.
     pub fn to_database(&self, name: &str) -> Self {
-        let info = ConnInfo {
+        let info = PostgresConnectionInfo {
             dbname: name.to_owned(),
             ..self.0.info.clone()
         };
         let feed = self.0.feed.as_ref().map(|feed| feed.to_database(name));
-        Self(Arc::new(ConnectorInner {
+        Self(Arc::new(PostgresConnectorInner {
             info,
             feed,
             pool: SessionPool::default(),
@@ -163,12 +165,12 @@ impl PostgresConnector {
     /// Returns an endpoint for each server that the connection string names, whatever its role is now.
     pub(crate) fn each_server(&self) -> Vec<Self> {
         let alone = |target: &HostTarget| {
-            let info = ConnInfo {
+            let info = PostgresConnectionInfo {
                 targets: vec![target.clone()],
-                session: TargetSession::Any,
+                session: TargetSessionAttrs::Any,
                 ..self.0.info.clone()
             };
-            Self(Arc::new(ConnectorInner {
+            Self(Arc::new(PostgresConnectorInner {
                 info,
                 feed: None,
                 pool: SessionPool::default(),
@@ -179,7 +181,7 @@ impl PostgresConnector {
     }
 
     /// Returns the parsed connection string.
-    pub fn info(&self) -> &ConnInfo {
+    pub fn info(&self) -> &PostgresConnectionInfo {
         &self.0.info
     }
 
@@ -233,14 +235,14 @@ impl PostgresConnector {
         })
     }
 
-    async fn log_in(&self, session: &SessionSettings) -> Result<PreparedSession> {
+    async fn log_in(&self, session: &SessionSettings) -> Result<ConfiguredSession> {
         let prepared = self.prepare_session(session).await?;
         self.0.pool.note_server(&self.0.login, prepared.started);
         Ok(prepared)
     }
 
     /// Each step has its own limit of time, because a further login between them may have to try several servers.
-    async fn prepare_session(&self, session: &SessionSettings) -> Result<PreparedSession> {
+    async fn prepare_session(&self, session: &SessionSettings) -> Result<ConfiguredSession> {
         let (client, mut settings) = self.connect(&DriverLogin).await?;
         settings.extend(session.assignments());
         let failed = |error| translate(&error, PREPARE);
@@ -251,7 +253,7 @@ impl PostgresConnector {
         let sql = assign_in_process(&settings, pid);
         let assigning = async { client.first_row(&sql, &[]).await.map_err(failed) };
         if let Some(row) = self.in_login_time(Box::pin(assigning)).await? {
-            return Ok(PreparedSession {
+            return Ok(ConfiguredSession {
                 client,
                 pid,
                 started: row.try_get("started").map_err(failed)?,
@@ -263,7 +265,7 @@ impl PostgresConnector {
             let direct = Box::pin(feed.log_in(session)).await?;
             let is_same = Box::pin(pooler::is_same_database(&client, &direct.client));
             if self.in_login_time(is_same).await? {
-                return Ok(PreparedSession {
+                return Ok(ConfiguredSession {
                     pooler: PoolerKind::Bypassed,
                     ..direct
                 });
@@ -290,7 +292,7 @@ impl PostgresConnector {
             tokio::try_join!(pooler::server_pid(&client), start_time(&client))
         };
         let (pid, started) = self.in_login_time(Box::pin(assigning)).await?;
-        Ok(PreparedSession {
+        Ok(ConfiguredSession {
             client,
             pid,
             started,
@@ -317,7 +319,7 @@ impl PostgresConnector {
 
     /// The same with other `settings`.
     pub(crate) async fn borrow_as(&self, settings: SessionSettings) -> Result<PooledSession> {
-        let ConnectorInner { pool, login, .. } = &*self.0;
+        let PostgresConnectorInner { pool, login, .. } = &*self.0;
         let Some(mut session) = pool.take(login) else {
             return self.log_in_for_pool(settings).await;
         };
@@ -339,7 +341,7 @@ impl PostgresConnector {
     }
 
     async fn log_in_for_pool(&self, settings: SessionSettings) -> Result<PooledSession> {
-        let PreparedSession {
+        let ConfiguredSession {
             client,
             pid,
             started,
@@ -362,9 +364,9 @@ impl PostgresConnector {
     }
 
     /// Connects to the database in replication mode, with `change_feed_conn_string` if that is set.
-    pub async fn replication(&self) -> Result<ReplicationConn> {
+    pub async fn replication(&self) -> Result<ReplicationConnection> {
         let feed = self.for_change_feed();
-        let conn = feed.connect(&WireLogin).await?;
+        let conn = feed.connect(&WireProtocolLogin).await?;
         feed.in_login_time(Box::pin(Self::prepare_replication(conn)))
             .await
     }
@@ -384,9 +386,9 @@ impl PostgresConnector {
         self.0.info.connect_timeout.unwrap_or(self.0.limits.login)
     }
 
-    async fn prepare_replication(mut conn: ReplicationConn) -> Result<ReplicationConn> {
+    async fn prepare_replication(mut conn: ReplicationConnection) -> Result<ReplicationConnection> {
         const ATTEMPT: &str = "prepare a replication connection to PostgreSQL";
-        let failed = |error: QueryError| error.during(ATTEMPT);
+        let failed = |error: ReplicationCommandError| error.during(ATTEMPT);
         let settings =
             SessionSettings::text_settings(|name| conn.parameters.get(name).map(String::as_str));
 
@@ -433,8 +435,10 @@ impl PostgresConnector {
         if info.balance {
             order.sort_by_cached_key(|_| uuid::Uuid::new_v4());
         }
-        let wanted_kinds: &[TargetSession] = match info.session {
-            TargetSession::PreferStandby => &[TargetSession::Standby, TargetSession::Any],
+        let wanted_kinds: &[TargetSessionAttrs] = match info.session {
+            TargetSessionAttrs::PreferStandby => {
+                &[TargetSessionAttrs::Standby, TargetSessionAttrs::Any]
+            }
             _ => std::slice::from_ref(&info.session),
         };
         let mut failures: Vec<Error> = Vec::new();
@@ -475,7 +479,7 @@ impl PostgresConnector {
         &self,
         login: &L,
         target: &HostTarget,
-        wanted_kind: TargetSession,
+        wanted_kind: TargetSessionAttrs,
         tls: Option<&TlsSetup>,
     ) -> Result<L::Conn, ConnectFailure> {
         let limit = self.connect_timeout();
@@ -512,9 +516,9 @@ impl PostgresConnector {
     async fn try_address<L: LoginHandshake>(
         &self,
         login: &L,
-        (target, wanted_kind): (&HostTarget, TargetSession),
+        (target, wanted_kind): (&HostTarget, TargetSessionAttrs),
         address: Option<std::net::SocketAddr>,
-        (encryption, tls): (TlsAttempt, Option<&TlsSetup>),
+        (encryption, tls): (TlsAttemptMode, Option<&TlsSetup>),
     ) -> Result<L::Conn, ConnectFailure> {
         let info = &self.current_info().map_err(ConnectFailure::Final)?;
         let stream = dial::open(
@@ -535,7 +539,7 @@ impl PostgresConnector {
             password: password.as_ref(),
         };
         let mut conn = login.login(stream, &credentials, target).await?;
-        if info.session != TargetSession::Any {
+        if info.session != TargetSessionAttrs::Any {
             let role = login
                 .role(&mut conn)
                 .await
@@ -548,7 +552,7 @@ impl PostgresConnector {
     }
 
     /// Returns the connection string with the user and the password that its files have now.
-    pub(super) fn current_info(&self) -> Result<ConnInfo> {
+    pub(super) fn current_info(&self) -> Result<PostgresConnectionInfo> {
         let mut info = self.0.info.clone();
         if let Some(secret) = &self.0.configured
             && let now = secret.current()
@@ -580,7 +584,7 @@ impl PostgresConnector {
 
     pub(super) async fn password(
         &self,
-        info: &ConnInfo,
+        info: &PostgresConnectionInfo,
         target: &HostTarget,
         is_encrypted: bool,
     ) -> Result<Option<SecretString>> {
@@ -614,19 +618,19 @@ impl PostgresConnector {
 }
 
 /// Parses a connection string. The process environment supplies what the string leaves out.
-fn parse(conn_string: &str) -> Result<ConnInfo> {
+fn parse(conn_string: &str) -> Result<PostgresConnectionInfo> {
     let env = |name: &str| std::env::var(name).ok();
-    ConnInfo::parse(conn_string, &env, &|name| service_file::section(name, &env))
+    PostgresConnectionInfo::parse(conn_string, &env, &|name| service_file::section(name, &env))
 }
 
 /// Whether a server in this `role` matches `wanted_kind`, a value of `target_session_attrs`.
-fn matches_kind(role: ServerWriteMode, wanted_kind: TargetSession) -> bool {
+fn matches_kind(role: ServerWriteMode, wanted_kind: TargetSessionAttrs) -> bool {
     match wanted_kind {
-        TargetSession::Any => true,
-        TargetSession::ReadWrite => !role.read_only && !role.standby,
-        TargetSession::ReadOnly => role.read_only || role.standby,
-        TargetSession::Primary => !role.standby,
-        TargetSession::Standby | TargetSession::PreferStandby => role.standby,
+        TargetSessionAttrs::Any => true,
+        TargetSessionAttrs::ReadWrite => !role.read_only && !role.standby,
+        TargetSessionAttrs::ReadOnly => role.read_only || role.standby,
+        TargetSessionAttrs::Primary => !role.standby,
+        TargetSessionAttrs::Standby | TargetSessionAttrs::PreferStandby => role.standby,
     }
 }
 

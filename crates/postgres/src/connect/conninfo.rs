@@ -103,7 +103,7 @@ pub struct TlsOptions {
 
 /// Which kind of server to accept: libpq's `target_session_attrs`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum TargetSession {
+pub enum TargetSessionAttrs {
     Any,
     ReadWrite,
     ReadOnly,
@@ -124,13 +124,13 @@ pub struct TcpOptions {
 
 /// A parsed connection string.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ConnInfo {
+pub struct PostgresConnectionInfo {
     /// The servers to try, in the order of the connection string; never empty.
     pub targets: Vec<HostTarget>,
     /// Whether the servers are tried in random order.
     pub balance: bool,
     /// Which kind of server to accept.
-    pub session: TargetSession,
+    pub session: TargetSessionAttrs,
     /// The role that logs in.
     pub user: String,
     /// Password from the connection string or the environment.
@@ -161,7 +161,7 @@ const PORT: u16 = 5432;
 /// LIMIT: servers that one connection string may name. A longer list is a mistake.
 const HOSTS_MAX: usize = 64;
 
-impl ConnInfo {
+impl PostgresConnectionInfo {
     /// Parses a connection string. `env` looks up an environment variable; `service` reads a section of the service
     /// file.
     pub fn parse(
@@ -293,7 +293,7 @@ impl ConnectionParameters {
             })
     }
 
-    fn into_conn_info(mut self, env: DefaultsLookup<'_>) -> Result<ConnInfo> {
+    fn into_conn_info(mut self, env: DefaultsLookup<'_>) -> Result<PostgresConnectionInfo> {
         let home = env("HOME").filter(|h| !h.is_empty()).map(PathBuf::from);
         let user = self
             .take("user")
@@ -307,12 +307,12 @@ impl ConnectionParameters {
             .map(PathBuf::from)
             .or_else(|| Some(home.as_ref()?.join(".pgpass")));
         let attrs = [
-            ("any", TargetSession::Any),
-            ("read-write", TargetSession::ReadWrite),
-            ("read-only", TargetSession::ReadOnly),
-            ("primary", TargetSession::Primary),
-            ("standby", TargetSession::Standby),
-            ("prefer-standby", TargetSession::PreferStandby),
+            ("any", TargetSessionAttrs::Any),
+            ("read-write", TargetSessionAttrs::ReadWrite),
+            ("read-only", TargetSessionAttrs::ReadOnly),
+            ("primary", TargetSessionAttrs::Primary),
+            ("standby", TargetSessionAttrs::Standby),
+            ("prefer-standby", TargetSessionAttrs::PreferStandby),
         ];
         let bindings = [
             ("disable", ChannelBinding::Disable),
@@ -321,14 +321,14 @@ impl ConnectionParameters {
         ];
         let targets = self.targets()?;
         let tls = self.tls(home, targets.iter().all(HostTarget::is_local))?;
-        Ok(ConnInfo {
+        Ok(PostgresConnectionInfo {
             targets,
             balance: self.choice(
                 "load_balance_hosts",
                 false,
                 &[("disable", false), ("random", true)],
             )?,
-            session: self.choice("target_session_attrs", TargetSession::Any, &attrs)?,
+            session: self.choice("target_session_attrs", TargetSessionAttrs::Any, &attrs)?,
             dbname: self.take("dbname").unwrap_or_else(|| user.clone()),
             user,
             password: self.take("password").map(SecretString::new),
@@ -526,16 +526,16 @@ mod tests {
         }
     }
 
-    fn parse_in(text: &str, env: &[(&str, &str)]) -> Result<ConnInfo> {
+    fn parse_in(text: &str, env: &[(&str, &str)]) -> Result<PostgresConnectionInfo> {
         let lookup = |name: &str| {
             env.iter()
                 .find(|(key, _)| *key == name)
                 .map(|(_, value)| (*value).to_owned())
         };
-        ConnInfo::parse(text, &lookup, &no_service)
+        PostgresConnectionInfo::parse(text, &lookup, &no_service)
     }
 
-    fn parse(text: &str) -> ConnInfo {
+    fn parse(text: &str) -> PostgresConnectionInfo {
         parse_in(text, &[("USER", "me"), ("HOME", "/users/me")]).unwrap()
     }
 
@@ -710,7 +710,8 @@ mod tests {
         assert_eq!(options("search_path=own"), "-c b=2 -c search_path=own");
         let service = |_: &str| Ok(vec![("search_path".to_owned(), "other".to_owned())]);
         let info =
-            ConnInfo::parse("user=me service=s search_path=own", &|_| None, &service).unwrap();
+            PostgresConnectionInfo::parse("user=me service=s search_path=own", &|_| None, &service)
+                .unwrap();
         assert_eq!(info.options.as_deref(), Some("-c search_path=own"));
     }
 

@@ -15,12 +15,12 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UnixStream};
 
 use crate::connect::conninfo::{Host, HostTarget, SslMode, TcpOptions};
-use crate::connect::server_stream::ServerStream;
+use crate::connect::server_stream::ServerSocketStream;
 use crate::connect::tls::TlsSetup;
 
 /// Whether a connection attempt uses TLS.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum TlsAttempt {
+pub(crate) enum TlsAttemptMode {
     /// Do not ask for TLS.
     Clear,
     /// TLS if the server offers it, otherwise no encryption.
@@ -48,13 +48,13 @@ pub(crate) fn unreachable(target: &HostTarget, why: impl std::fmt::Display) -> C
 }
 
 /// Returns the encryption modes to try for an `sslmode`, in order.
-pub(crate) fn encryption_modes(mode: SslMode, host: &Host) -> &'static [TlsAttempt] {
+pub(crate) fn encryption_modes(mode: SslMode, host: &Host) -> &'static [TlsAttemptMode] {
     match (host, mode) {
         // libpq never encrypts a Unix-domain socket.
-        (Host::Unix(_), _) | (_, SslMode::Disable) => &[TlsAttempt::Clear],
-        (_, SslMode::Allow) => &[TlsAttempt::Clear, TlsAttempt::Tls],
-        (_, SslMode::Prefer) => &[TlsAttempt::TlsIfOffered, TlsAttempt::Clear],
-        (_, SslMode::Require | SslMode::VerifyCa | SslMode::VerifyFull) => &[TlsAttempt::Tls],
+        (Host::Unix(_), _) | (_, SslMode::Disable) => &[TlsAttemptMode::Clear],
+        (_, SslMode::Allow) => &[TlsAttemptMode::Clear, TlsAttemptMode::Tls],
+        (_, SslMode::Prefer) => &[TlsAttemptMode::TlsIfOffered, TlsAttemptMode::Clear],
+        (_, SslMode::Require | SslMode::VerifyCa | SslMode::VerifyFull) => &[TlsAttemptMode::Tls],
     }
 }
 
@@ -79,10 +79,10 @@ pub(crate) async fn addresses(
 pub(crate) async fn open(
     target: &HostTarget,
     address: Option<SocketAddr>,
-    encryption: TlsAttempt,
+    encryption: TlsAttemptMode,
     tls: Option<&TlsSetup>,
     (tcp, direct): (&TcpOptions, bool),
-) -> Result<ServerStream, ConnectFailure> {
+) -> Result<ServerSocketStream, ConnectFailure> {
     let failed = |error: std::io::Error| unreachable(target, error);
     let refused = |why: &str| {
         ConnectFailure::Final(Error::config(format!(
@@ -98,18 +98,20 @@ pub(crate) async fn open(
         let path = dir.join(format!(".s.PGSQL.{}", target.port));
         return UnixStream::connect(path)
             .await
-            .map(ServerStream::Unix)
+            .map(ServerSocketStream::Unix)
             .map_err(failed);
     };
     let mut stream = TcpStream::connect(address).await.map_err(failed)?;
     configure(&stream, tcp).map_err(failed)?;
-    let (Some(tls), false) = (tls, encryption == TlsAttempt::Clear) else {
-        return Ok(ServerStream::Tcp(stream));
+    let (Some(tls), false) = (tls, encryption == TlsAttemptMode::Clear) else {
+        return Ok(ServerSocketStream::Tcp(stream));
     };
     if !direct && !ask_for_tls(&mut stream, target).await? {
         return match encryption {
-            TlsAttempt::TlsIfOffered | TlsAttempt::Clear => Ok(ServerStream::Tcp(stream)),
-            TlsAttempt::Tls => Err(refused(tls.no_tls_reason())),
+            TlsAttemptMode::TlsIfOffered | TlsAttemptMode::Clear => {
+                Ok(ServerSocketStream::Tcp(stream))
+            }
+            TlsAttemptMode::Tls => Err(refused(tls.no_tls_reason())),
         };
     }
     let name = match &target.host {
@@ -120,7 +122,7 @@ pub(crate) async fn open(
         tls.handshake(stream, name)
             .await
             .map_err(|error| match (encryption, error.kind()) {
-                (TlsAttempt::TlsIfOffered, _) => ConnectFailure::EncryptionRefused(error),
+                (TlsAttemptMode::TlsIfOffered, _) => ConnectFailure::EncryptionRefused(error),
                 (_, ErrorKind::Transient) if direct => {
                     ConnectFailure::Unreachable(Error::transient(format!(
                         "{error}; sslnegotiation=direct needs PostgreSQL 17 or later"
@@ -134,7 +136,7 @@ pub(crate) async fn open(
             "the server did not agree to sslnegotiation=direct, which needs PostgreSQL 17 or later",
         ));
     }
-    Ok(ServerStream::Tls(Box::new(tls)))
+    Ok(ServerSocketStream::Tls(Box::new(tls)))
 }
 
 async fn ask_for_tls(stream: &mut TcpStream, target: &HostTarget) -> Result<bool, ConnectFailure> {

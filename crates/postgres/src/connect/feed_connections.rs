@@ -9,20 +9,20 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tokio_postgres::Client;
 
-use crate::connect::{PostgresConnector, ReplicationConn};
+use crate::connect::{PostgresConnector, ReplicationConnection};
 use crate::session::SessionSettings;
 
 /// LIMIT: how long unused connections stay open. One of them takes a WAL sender of the server.
 const SPARE_LIFE: Duration = Duration::from_secs(5);
 
 /// A replication connection, and a session for the catalog. They have logged in together, and so at the same server.
-pub struct FeedConnections {
+pub struct ChangeFeedConnections {
     pub(crate) endpoint: PostgresConnector,
     pub(crate) client: Client,
-    pub(crate) replication: ReplicationConn,
+    pub(crate) replication: ReplicationConnection,
 }
 
-impl FeedConnections {
+impl ChangeFeedConnections {
     /// Logs in.
     ///
     /// # Errors
@@ -42,10 +42,10 @@ impl FeedConnections {
 
 /// Holds connections for the next snapshot position or stream.
 #[derive(Default)]
-pub(crate) struct SpareConnections(Arc<Mutex<Option<PendingLogin>>>);
+pub(crate) struct PreopenedConnections(Arc<Mutex<Option<PendingLogin>>>);
 
 struct PendingLogin {
-    task: JoinHandle<Result<FeedConnections>>,
+    task: JoinHandle<Result<ChangeFeedConnections>>,
     expires: Instant,
 }
 
@@ -55,11 +55,11 @@ impl Drop for PendingLogin {
     }
 }
 
-impl SpareConnections {
+impl PreopenedConnections {
     /// Runs `login` in the background, and keeps its result for a moment.
     pub(crate) fn provide(
         &self,
-        login: impl Future<Output = Result<FeedConnections>> + Send + 'static,
+        login: impl Future<Output = Result<ChangeFeedConnections>> + Send + 'static,
     ) {
         let expires = Instant::now() + SPARE_LIFE;
         *self.0.lock() = Some(PendingLogin {
@@ -77,7 +77,7 @@ impl SpareConnections {
     }
 
     /// Returns the spare connections, or else new ones.
-    pub(crate) async fn take(&self, endpoint: &PostgresConnector) -> Result<FeedConnections> {
+    pub(crate) async fn take(&self, endpoint: &PostgresConnector) -> Result<ChangeFeedConnections> {
         let pending = self.0.lock().take();
         if let Some(mut login) = pending {
             let is_old = login.task.is_finished();
@@ -87,6 +87,6 @@ impl SpareConnections {
                 _ => {}
             }
         }
-        Box::pin(FeedConnections::open(endpoint)).await
+        Box::pin(ChangeFeedConnections::open(endpoint)).await
     }
 }

@@ -16,8 +16,8 @@ use tokio_postgres::{Client, SimpleQueryMessage};
 use crate::connect::auth::{self, LoginCredentials};
 use crate::connect::conninfo::HostTarget;
 use crate::connect::dial::ConnectFailure;
-use crate::connect::replication::ReplicationConn;
-use crate::connect::server_stream::ServerStream;
+use crate::connect::replication::ReplicationConnection;
+use crate::connect::server_stream::ServerSocketStream;
 use crate::errors;
 use crate::session::SessionSettings;
 use crate::session::settings::ParameterAssignments;
@@ -42,7 +42,7 @@ pub(crate) trait LoginHandshake: Sync {
     /// Sends the start-up message and logs in. Returns when the server is ready for a query.
     fn login(
         &self,
-        stream: ServerStream,
+        stream: ServerSocketStream,
         credentials: &LoginCredentials<'_>,
         target: &HostTarget,
     ) -> impl Future<Output = Result<Self::Conn, ConnectFailure>> + Send;
@@ -75,7 +75,7 @@ impl LoginHandshake for DriverLogin {
 
     async fn login(
         &self,
-        stream: ServerStream,
+        stream: ServerSocketStream,
         credentials: &LoginCredentials<'_>,
         target: &HostTarget,
     ) -> Result<Self::Conn, ConnectFailure> {
@@ -100,7 +100,7 @@ impl LoginHandshake for DriverLogin {
             config.ssl_mode(config::SslMode::Disable);
         }
         let attempt = format!("connect to PostgreSQL at {target}");
-        let connected = config.connect_raw(stream, AlreadyEncrypted).await;
+        let connected = config.connect_raw(stream, PassthroughTls).await;
         let (client, connection) =
             connected.map_err(|error| refused(errors::translate(&error, attempt)))?;
         let settings = SessionSettings::text_settings(|name| connection.parameter(name));
@@ -133,7 +133,7 @@ pub(super) async fn announced_pid(client: &Client) -> io::Result<i32> {
     let (writer, mut request) = UnixStream::pair()?;
     let token = client.cancel_token();
     token
-        .cancel_query_raw(ServerStream::Unix(writer), AlreadyEncrypted)
+        .cancel_query_raw(ServerSocketStream::Unix(writer), PassthroughTls)
         .await
         .map_err(io::Error::other)?;
 
@@ -143,18 +143,18 @@ pub(super) async fn announced_pid(client: &Client) -> io::Result<i32> {
 }
 
 /// Logs in for replication, without the driver, by speaking the wire protocol directly.
-pub(crate) struct WireLogin;
+pub(crate) struct WireProtocolLogin;
 
-impl LoginHandshake for WireLogin {
-    type Conn = ReplicationConn;
+impl LoginHandshake for WireProtocolLogin {
+    type Conn = ReplicationConnection;
 
     async fn login(
         &self,
-        stream: ServerStream,
+        stream: ServerSocketStream,
         credentials: &LoginCredentials<'_>,
         target: &HostTarget,
     ) -> Result<Self::Conn, ConnectFailure> {
-        let mut conn = ReplicationConn::new(stream);
+        let mut conn = ReplicationConnection::new(stream);
         let mut parameters = vec![
             ("user", credentials.info.user.as_str()),
             ("database", credentials.info.dbname.as_str()),
@@ -186,19 +186,19 @@ impl LoginHandshake for WireLogin {
 }
 
 /// Tells the driver that there is no TLS handshake left to do.
-struct AlreadyEncrypted;
+struct PassthroughTls;
 
-impl TlsConnect<ServerStream> for AlreadyEncrypted {
-    type Stream = ServerStream;
+impl TlsConnect<ServerSocketStream> for PassthroughTls {
+    type Stream = ServerSocketStream;
     type Error = io::Error;
-    type Future = Ready<io::Result<ServerStream>>;
+    type Future = Ready<io::Result<ServerSocketStream>>;
 
-    fn connect(self, stream: ServerStream) -> Self::Future {
+    fn connect(self, stream: ServerSocketStream) -> Self::Future {
         ready(Ok(stream))
     }
 }
 
-impl TlsStream for ServerStream {
+impl TlsStream for ServerSocketStream {
     fn channel_binding(&self) -> ChannelBinding {
         self.end_point().map_or_else(ChannelBinding::none, |hash| {
             ChannelBinding::tls_server_end_point(hash.to_vec())

@@ -23,6 +23,6 @@ mod tls;
 
 pub use connector::PostgresConnector;
 pub(crate) use connector::start_time;
-pub use conninfo::ConnInfo;
+pub use conninfo::PostgresConnectionInfo;
 pub(crate) use pooler::PoolerKind;
-pub use replication::{QueryError, ReplicationConn, TextRow};
+pub use replication::{ReplicationCommandError, ReplicationConnection, TextRow};

@@ -17,7 +17,7 @@ use postgres_protocol::message::backend::{DataRowBody, Header, Message};
 use postgres_protocol::message::frontend;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use crate::connect::server_stream::ServerStream;
+use crate::connect::server_stream::ServerSocketStream;
 use crate::errors::{SafeErrorFields, lost};
 use crate::session::settings::version_num;
 
@@ -30,14 +30,14 @@ pub type TextRow = Vec<Option<String>>;
 
 /// Why a command failed.
 #[derive(Debug)]
-pub enum QueryError {
+pub enum ReplicationCommandError {
     /// The server refused the command. The connection can be reused, unless the error is `SafeErrorFields::fatal`.
     Server(SafeErrorFields),
     /// The connection failed and cannot be used again.
     Lost(Error),
 }
 
-impl QueryError {
+impl ReplicationCommandError {
     /// Returns the error for the user. `attempt` says what failed, such as "read the catalog".
     pub fn during(self, attempt: impl std::fmt::Display) -> Error {
         match self {
@@ -55,16 +55,16 @@ impl QueryError {
     }
 }
 
-impl From<Error> for QueryError {
+impl From<Error> for ReplicationCommandError {
     fn from(error: Error) -> Self {
         Self::Lost(error)
     }
 }
 
 /// A connection on which driftless speaks the wire protocol directly, without the driver.
-pub struct ReplicationConn {
-    /// The socket, with or without TLS. [`ReplicationConn::send`] flushes it after every write.
-    pub stream: ServerStream,
+pub struct ReplicationConnection {
+    /// The socket, with or without TLS. [`ReplicationConnection::send`] flushes it after every write.
+    pub stream: ServerSocketStream,
     /// Bytes that were read from the stream and not used yet.
     pub buf: BytesMut,
     /// The server's version as one number, as in `server_version_num`: 150020 means 15.20.
@@ -75,9 +75,9 @@ pub struct ReplicationConn {
     pub backend_pid: i32,
 }
 
-impl ReplicationConn {
+impl ReplicationConnection {
     /// Wraps a new stream, before any start-up message.
-    pub(super) fn new(stream: ServerStream) -> Self {
+    pub(super) fn new(stream: ServerSocketStream) -> Self {
         Self {
             stream,
             buf: BytesMut::with_capacity(16 << 10),
@@ -129,7 +129,10 @@ impl ReplicationConn {
     }
 
     /// Runs one command, or several SQL statements, and returns all rows. Use it only for small answers.
-    pub async fn simple_query(&mut self, sql: &str) -> Result<Vec<TextRow>, QueryError> {
+    pub async fn simple_query(
+        &mut self,
+        sql: &str,
+    ) -> Result<Vec<TextRow>, ReplicationCommandError> {
         let mut message = BytesMut::new();
         frontend::query(sql, &mut message)
             .map_err(|_| Error::bug("the command holds a zero byte"))?;
@@ -146,12 +149,14 @@ impl ReplicationConn {
                     let error = SafeErrorFields::from_fields(body.fields());
                     // The server sends nothing after FATAL, not even ReadyForQuery.
                     if error.fatal {
-                        return Err(QueryError::Server(error));
+                        return Err(ReplicationCommandError::Server(error));
                     }
                     refused.get_or_insert(error);
                 }
                 Message::ReadyForQuery(_) => {
-                    return refused.map_or(Ok(rows), |error| Err(QueryError::Server(error)));
+                    return refused.map_or(Ok(rows), |error| {
+                        Err(ReplicationCommandError::Server(error))
+                    });
                 }
                 _ => return Err(protocol_violation().into()),
             }

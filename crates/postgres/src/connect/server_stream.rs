@@ -11,7 +11,7 @@ use tokio::net::{TcpStream, UnixStream};
 use tokio_rustls::client::TlsStream;
 
 /// A connected stream, encrypted if required.
-pub enum ServerStream {
+pub enum ServerSocketStream {
     Tcp(TcpStream),
     Unix(UnixStream),
     Tls(Box<TlsConnection>),
@@ -24,7 +24,7 @@ pub struct TlsConnection {
     pub end_point: Option<Vec<u8>>,
 }
 
-impl ServerStream {
+impl ServerSocketStream {
     pub(crate) fn is_encrypted(&self) -> bool {
         matches!(self, Self::Tls(_))
     }
@@ -41,9 +41,9 @@ impl ServerStream {
 macro_rules! each {
     ($self:ident, $stream:ident => $call:expr) => {
         match $self.get_mut() {
-            ServerStream::Tcp($stream) => $call,
-            ServerStream::Unix($stream) => $call,
-            ServerStream::Tls(tls) => {
+            ServerSocketStream::Tcp($stream) => $call,
+            ServerSocketStream::Unix($stream) => $call,
+            ServerSocketStream::Tls(tls) => {
                 let $stream = &mut tls.stream;
                 $call
             }
@@ -51,7 +51,7 @@ macro_rules! each {
     };
 }
 
-impl AsyncRead for ServerStream {
+impl AsyncRead for ServerSocketStream {
     fn poll_read(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -61,7 +61,7 @@ impl AsyncRead for ServerStream {
     }
 }
 
-impl AsyncWrite for ServerStream {
+impl AsyncWrite for ServerSocketStream {
     fn poll_write(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,

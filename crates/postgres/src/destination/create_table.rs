@@ -9,11 +9,11 @@ use driftless_core::error::{Error, Result};
 use driftless_core::model::CheckFinding;
 use tokio_postgres::error::SqlState;
 
-use super::session::WriterSession;
+use super::session::DestinationSession;
 use crate::errors::translate;
 use crate::session::TypedQueries as _;
 use crate::sql_name::{literal, qualified, quoted, unless};
-use crate::table_shape::{ReplicaIdentity, TableShape};
+use crate::table_shape::{ReplicaIdentity, TableDefinition};
 
 /// LIMIT: tables in one transaction. The server keeps a lock on each table, index and sequence until the transaction
 /// ends, and has room for 6 400 locks by default.
@@ -41,7 +41,7 @@ pub(crate) fn unless_there(statement: &str) -> String {
 ///
 /// # Errors
 /// Config if the source has recorded no script.
-pub(crate) fn table(shape: &TableShape, has_keys: bool) -> Result<String> {
+pub(crate) fn table(shape: &TableDefinition, has_keys: bool) -> Result<String> {
     if shape.script.table.is_empty() {
         return Err(Error::config(format!(
             "cannot create table {:?} in the destination: its definition was not recorded with its rows, which needs `pg_dump` beside the capture",
@@ -61,7 +61,7 @@ pub(crate) fn table(shape: &TableShape, has_keys: bool) -> Result<String> {
 }
 
 /// Returns the statements that add a table's constraints and indexes, as the source's server has printed them.
-pub(crate) fn keys(shape: &TableShape) -> Vec<String> {
+pub(crate) fn keys(shape: &TableDefinition) -> Vec<String> {
     let table = shape.table_name();
     let oid = format!("{}::regclass", literal(&table.to_string()));
     let constraints = shape.constraints.iter().map(|one| {
@@ -96,8 +96,8 @@ pub(crate) fn keys(shape: &TableShape) -> Vec<String> {
 /// # Errors
 /// Any transient error. Also any error of a rollback.
 pub(crate) async fn dry_run(
-    session: &WriterSession,
-    tables: &[Arc<TableShape>],
+    session: &DestinationSession,
+    tables: &[Arc<TableDefinition>],
 ) -> Result<Vec<CheckFinding>> {
     let mut refused = Vec::new();
     for tables in tables.chunks(TABLES_PER_TRANSACTION) {
@@ -136,7 +136,7 @@ pub(crate) async fn dry_run(
 }
 
 /// Returns the statement that lets driftless' role create a table.
-async fn grant(session: &WriterSession, shape: &TableShape) -> Result<String> {
+async fn grant(session: &DestinationSession, shape: &TableDefinition) -> Result<String> {
     let sql = "select case when pg_catalog.to_regnamespace(quote_ident($1)) is null \
             then format('grant create on database %I to %I', current_database(), current_user) \
             else format('grant usage, create on schema %I to %I', $1, current_user) end";
@@ -144,7 +144,7 @@ async fn grant(session: &WriterSession, shape: &TableShape) -> Result<String> {
     statement.map_err(|error| translate(&error, "look up which grant the role lacks"))
 }
 
-async fn run(session: &WriterSession, sql: &str, attempt: &str) -> Result<()> {
+async fn run(session: &DestinationSession, sql: &str, attempt: &str) -> Result<()> {
     session
         .client
         .batch_execute(sql)

@@ -11,7 +11,7 @@ use driftless_core::error::{Error, Result};
 use driftless_core::telemetry::waits::WaitGuard;
 
 use super::DestinationDatabase;
-use super::session::WriterSession;
+use super::session::DestinationSession;
 use crate::errors::{LOCKED, translate};
 use crate::session::{SessionSettings, TypedQueries as _};
 
@@ -122,12 +122,12 @@ async fn describe_blocker(destination: &DestinationDatabase) -> Result<Option<St
 }
 
 /// Measures the time that one statement waits for its exclusive lock, over all its tries.
-pub(crate) struct LockWait {
+pub(crate) struct LockWaitTimer {
     begun: Instant,
     waits: Option<WaitGuard>,
 }
 
-impl LockWait {
+impl LockWaitTimer {
     /// Starts the clock, before the first try.
     pub(crate) fn begin() -> Self {
         Self {
@@ -151,12 +151,12 @@ impl LockWait {
 /// # Errors
 /// The server's errors, except lock timeouts.
 pub(crate) async fn run_exclusive(
-    session: &WriterSession,
+    session: &DestinationSession,
     destination: &DestinationDatabase,
     table: &str,
     sql: &str,
 ) -> Result<(), tokio_postgres::Error> {
-    let mut wait = LockWait::begin();
+    let mut wait = LockWaitTimer::begin();
     loop {
         match session.client.batch_execute(&with_short_timeout(sql)).await {
             Err(error) if error.code().is_some_and(|code| code.code() == LOCKED) => {
@@ -219,7 +219,7 @@ async fn poll_blockers(
 }
 
 /// Waits until no other session of driftless creates tables or their parts. The lock ends with the session.
-pub(crate) async fn lock_tables(session: &WriterSession) -> Result<()> {
+pub(crate) async fn lock_tables(session: &DestinationSession) -> Result<()> {
     let locked = session
         .client
         .batch_execute("select pg_advisory_lock(hashtext('driftless'), hashtext('!tables'))");

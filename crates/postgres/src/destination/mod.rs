@@ -17,7 +17,7 @@ use tokio_postgres::Client;
 
 use crate::errors::translate;
 use crate::session::TypedQueries as _;
-use crate::table_shape::TableShape;
+use crate::table_shape::TableDefinition;
 use crate::{PostgresConnector, PostgresOptions};
 
 /// A destination database, and what this process knows of its tables.
@@ -40,7 +40,7 @@ pub struct DestinationDatabase {
     pub superuser_warning: Once,
     generation: AtomicU64,
     /// For each table, the latest definition from the source that is known to fit the destination's table.
-    fitted: Mutex<HashMap<String, Arc<TableShape>>>,
+    fitted: Mutex<HashMap<String, Arc<TableDefinition>>>,
     /// The source's current rows, if the pipeline can read them.
     source: Mutex<Option<Arc<dyn RowStore>>>,
 }
@@ -90,13 +90,13 @@ impl DestinationDatabase {
     }
 
     /// Records that the destination's table has all columns of `shape`, the source's table.
-    pub(crate) fn record_fit(&self, shape: &Arc<TableShape>) {
+    pub(crate) fn record_fit(&self, shape: &Arc<TableDefinition>) {
         let mut fitted = self.fitted.lock();
         fitted.insert(shape.full_name(), Arc::clone(shape));
     }
 
     /// Returns the definition that [`DestinationDatabase::record_fit`] last recorded for the source's table `table`.
-    pub(crate) fn fitted(&self, table: &str) -> Option<Arc<TableShape>> {
+    pub(crate) fn fitted(&self, table: &str) -> Option<Arc<TableDefinition>> {
         self.fitted.lock().get(table).cloned()
     }
 
@@ -105,7 +105,7 @@ impl DestinationDatabase {
     pub(crate) async fn save_fits(
         &self,
         client: &Client,
-        shapes: &[Arc<TableShape>],
+        shapes: &[Arc<TableDefinition>],
     ) -> Result<()> {
         const SAVE: &str = "insert into driftless.fitted as f select * from unnest($1, $2) \
             on conflict (name) do update set shape = excluded.shape where f.shape <> excluded.shape";
@@ -129,7 +129,7 @@ impl DestinationDatabase {
         for shape in stored
             .map_err(|error| translate(&error, "look up the columns of the destination's tables"))?
         {
-            let shape = TableShape::decode(&shape)?;
+            let shape = TableDefinition::decode(&shape)?;
             self.fitted
                 .lock()
                 .entry(shape.full_name())

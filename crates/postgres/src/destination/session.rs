@@ -2,8 +2,8 @@
 //!
 //! The settings keep foreign keys and triggers from firing, and limit how long an abandoned session can hold locks.
 //! They also keep the secrets of failing statements out of the server's log. If the role may not change a setting, that is
-//! no error: [`WriterSession::refused`] lists it. If the server's log still shows the parameters of statements, driftless
-//! sends Teleport's items as COPY data, which no server logs ([`WriterSession::must_hide`]).
+//! no error: [`DestinationSession::refused`] lists it. If the server's log still shows the parameters of statements, driftless
+//! sends Teleport's items as COPY data, which no server logs ([`DestinationSession::must_hide`]).
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use tokio_postgres::{Client, Statement};
 use super::DestinationDatabase;
 use crate::errors::translate;
 use crate::session::{SessionSettings, TypedQueries as _};
-use crate::table_shape::TableShape;
+use crate::table_shape::TableDefinition;
 
 /// Settings that every role may change.
 ///
@@ -61,7 +61,7 @@ const LOGS_PARAMETERS: &str = "\
         or coalesce(current_setting('log_transaction_sample_rate', true), '0') <> '0')";
 
 /// A database session at the destination, with its prepared statements.
-pub(crate) struct WriterSession {
+pub(crate) struct DestinationSession {
     /// The driver's client. Shared, because a started statement outlives the call that started it.
     pub client: Arc<Client>,
     statements: HashMap<String, Statement>,
@@ -78,7 +78,7 @@ pub(crate) struct WriterSession {
     pub schema: String,
 }
 
-impl WriterSession {
+impl DestinationSession {
     /// LIMIT: cached prepared statements. Each version of a table's definition needs a few. driftless clears a full
     /// cache.
     const STATEMENTS: usize = 512;
@@ -146,7 +146,7 @@ impl WriterSession {
     /// each table would need its own temporary table.
     ///
     /// Always false if the role may not create temporary tables.
-    pub(crate) fn must_hide(&self, shape: &TableShape) -> bool {
+    pub(crate) fn must_hide(&self, shape: &TableDefinition) -> bool {
         self.logs_parameters && self.temporaries && shape.flat_key
     }
 

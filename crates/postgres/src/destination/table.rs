@@ -6,16 +6,16 @@ use driftless_core::error::{Error, Result};
 use futures_util::future::join_all;
 
 use super::DestinationDatabase;
-use super::session::{WriterSession, get};
+use super::session::{DestinationSession, get};
 use crate::catalog::equality;
 use crate::errors::translate;
 use crate::session::{QueryParameters, TypedQueries as _};
 use crate::sql_name::{self, qualified, quoted};
-use crate::table_shape::{ColumnShape, TableShape};
+use crate::table_shape::{ColumnDefinition, TableDefinition};
 
 /// A column of a table in the destination.
 #[derive(Clone, Debug)]
-pub(crate) struct TargetColumn {
+pub(crate) struct DestinationColumn {
     /// Name, not quoted.
     pub name: String,
     /// Name, quoted.
@@ -58,7 +58,7 @@ pub(crate) struct DestinationTable {
     /// The table's OID.
     pub oid: u32,
     /// The table's columns.
-    pub columns: Vec<TargetColumn>,
+    pub columns: Vec<DestinationColumn>,
     /// The columns of each unique index that covers all rows and is checked immediately.
     pub unique: Vec<Vec<String>>,
     /// Whether the role may TRUNCATE the table and no foreign key prevents that.
@@ -109,7 +109,7 @@ impl DestinationTable {
     /// # Errors
     /// Config for something that is not a table.
     pub(crate) async fn find(
-        session: &WriterSession,
+        session: &DestinationSession,
         schema: &str,
         name: &str,
     ) -> Result<Option<Self>> {
@@ -150,7 +150,7 @@ impl DestinationTable {
         let mut columns = Vec::new();
         for row in found.map_err(broken)? {
             let name: String = get(&row, 0)?;
-            columns.push(TargetColumn {
+            columns.push(DestinationColumn {
                 quoted: quoted(&name),
                 name,
                 type_sql: get(&row, 1)?,
@@ -183,8 +183,8 @@ impl DestinationTable {
 
     /// Looks up the destination's tables side by side, so that their number adds no round trips.
     pub(crate) async fn find_all(
-        session: &WriterSession,
-        shapes: &[Arc<TableShape>],
+        session: &DestinationSession,
+        shapes: &[Arc<TableDefinition>],
     ) -> Vec<Result<Option<Self>>> {
         join_all(
             shapes
@@ -195,7 +195,7 @@ impl DestinationTable {
     }
 
     /// Returns the column `name`.
-    pub(crate) fn column(&self, name: &str) -> Option<&TargetColumn> {
+    pub(crate) fn column(&self, name: &str) -> Option<&DestinationColumn> {
         self.columns.iter().find(|existing| existing.name == name)
     }
 
@@ -208,8 +208,12 @@ impl DestinationTable {
 
     /// Lists the reasons why this table cannot take rows of the source's table `shape`. Each reason is a sentence
     /// without its subject, such as `lacks column "a"`. `filled` lists the columns that `shape` lacks and that
-    /// driftless fills with a constant: see `TableBinding::backfills`.
-    pub(crate) fn misfits(&self, shape: &TableShape, filled: &[(String, String)]) -> Vec<String> {
+    /// driftless fills with a constant: see `TableColumnMapping::backfills`.
+    pub(crate) fn misfits(
+        &self,
+        shape: &TableDefinition,
+        filled: &[(String, String)],
+    ) -> Vec<String> {
         let mut out = Vec::new();
         if self.unlogged && !shape.unlogged {
             out.push(format!(
@@ -248,7 +252,7 @@ impl DestinationTable {
     }
 
     /// Fails if rows of the source's table `shape` cannot be written to this table; see [`DestinationTable::misfits`].
-    pub(crate) fn fit(&self, shape: &TableShape, filled: &[(String, String)]) -> Result<()> {
+    pub(crate) fn fit(&self, shape: &TableDefinition, filled: &[(String, String)]) -> Result<()> {
         let misfits = self.misfits(shape, filled);
         if misfits.is_empty() {
             return Ok(());
@@ -267,7 +271,7 @@ impl DestinationTable {
 /// # Errors
 /// Config if a table of the stream is unlogged, but the source's table is not.
 pub(crate) async fn refuse_unlogged(
-    session: &WriterSession,
+    session: &DestinationSession,
     to: &DestinationDatabase,
 ) -> Result<()> {
     let found = session.client.rows(UNLOGGED, &[]).await;
@@ -286,7 +290,7 @@ pub(crate) async fn refuse_unlogged(
     Ok(())
 }
 
-fn same_type(existing: &TargetColumn, column: &ColumnShape) -> bool {
+fn same_type(existing: &DestinationColumn, column: &ColumnDefinition) -> bool {
     // The source prints types with an empty search path. So its `public.mood` may be `mood` at the destination.
     existing.full_type.rsplit('.').next() == column.type_name.rsplit('.').next()
 }

@@ -13,14 +13,14 @@ use std::sync::Arc;
 use driftless_core::error::{Error, Result};
 use tokio_postgres::error::SqlState;
 
-use super::schema::SchemaStage;
-use super::schema_follower::SchemaFollower;
-use crate::destination::session::WriterSession;
-use crate::destination::table::{DestinationTable, TargetColumn};
+use super::schema::SchemaCopyStage;
+use super::schema_follower::SchemaCopyingDestination;
+use crate::destination::session::DestinationSession;
+use crate::destination::table::{DestinationColumn, DestinationTable};
 use crate::destination::{DestinationDatabase, create_table, locks};
 use crate::errors::translate;
 use crate::sql_name;
-use crate::table_shape::{ColumnShape, TableShape};
+use crate::table_shape::{ColumnDefinition, TableDefinition};
 
 /// The end of some errors: what an operator must do after adding a column by hand.
 const THEN: &str = "start again, and run `driftless verify --repair`";
@@ -31,10 +31,10 @@ const THEN: &str = "start again, and run `driftless verify --repair`";
 /// Config if the source may have renamed a column instead of adding one, or if the value for existing rows is unknown.
 /// PositionLost if the destination has had the column.
 pub(crate) async fn widen(
-    session: &WriterSession,
-    follower: &SchemaFollower,
+    session: &DestinationSession,
+    follower: &SchemaCopyingDestination,
     target: &DestinationTable,
-    shape: &Arc<TableShape>,
+    shape: &Arc<TableDefinition>,
 ) -> Result<bool> {
     let destination = &*follower.destination;
     let new = additions(destination, target, shape, false)?;
@@ -61,11 +61,11 @@ pub(crate) async fn widen(
 
 /// The same for the result of [`additions`].
 pub(crate) async fn add_columns(
-    session: &WriterSession,
-    follower: &SchemaFollower,
+    session: &DestinationSession,
+    follower: &SchemaCopyingDestination,
     target: &DestinationTable,
-    shape: &Arc<TableShape>,
-    additions: Vec<(&ColumnShape, Option<&str>)>,
+    shape: &Arc<TableDefinition>,
+    additions: Vec<(&ColumnDefinition, Option<&str>)>,
 ) -> Result<bool> {
     let destination = &*follower.destination;
     if additions.is_empty() {
@@ -120,9 +120,9 @@ pub(crate) async fn add_columns(
 
 /// Creates the types and functions that a table needs. If the destination refuses one, the statement that names it fails.
 pub(crate) async fn create_types(
-    session: &WriterSession,
-    follower: &SchemaFollower,
-    shape: &Arc<TableShape>,
+    session: &DestinationSession,
+    follower: &SchemaCopyingDestination,
+    shape: &Arc<TableDefinition>,
 ) -> Result<()> {
     let destination = &*follower.destination;
     if let Some(schema) = follower.schema() {
@@ -130,9 +130,9 @@ pub(crate) async fn create_types(
         let restored = Box::pin(async {
             schema
                 .restore(
-                    &WriterSession::for_schema(destination).await?,
+                    &DestinationSession::for_schema(destination).await?,
                     &shapes,
-                    SchemaStage::Types,
+                    SchemaCopyStage::Types,
                 )
                 .await
         });
@@ -166,7 +166,7 @@ pub(crate) async fn create_types(
 }
 
 /// Whether a column names something outside of `pg_catalog`.
-pub(crate) fn needs_objects(column: &ColumnShape) -> bool {
+pub(crate) fn needs_objects(column: &ColumnDefinition) -> bool {
     column
         .default
         .iter()
@@ -182,9 +182,9 @@ pub(crate) fn needs_objects(column: &ColumnShape) -> bool {
 pub(crate) fn additions<'s>(
     destination: &DestinationDatabase,
     target: &DestinationTable,
-    shape: &'s TableShape,
+    shape: &'s TableDefinition,
     is_resynced: bool,
-) -> Result<Vec<(&'s ColumnShape, Option<&'s str>)>> {
+) -> Result<Vec<(&'s ColumnDefinition, Option<&'s str>)>> {
     let missing = missing(target, shape);
     let before = destination.fitted(&target.name);
     if let Some(table_and_reason) = renamed(target, shape, before.as_deref()) {
@@ -194,7 +194,7 @@ pub(crate) fn additions<'s>(
         // There are other differences too. Add nothing; the caller reports all of them.
         return Ok(Vec::new());
     }
-    let with_older = |column: &'s ColumnShape| match older(column, shape, before.as_deref()) {
+    let with_older = |column: &'s ColumnDefinition| match older(column, shape, before.as_deref()) {
         Some(older) if !column.type_name.is_empty() => Ok((column, older)),
         None if is_resynced => Ok((column, None)),
         _ => Err(Error::config(format!(
@@ -213,7 +213,7 @@ pub(crate) fn additions<'s>(
 pub(crate) fn accept(
     destination: &DestinationDatabase,
     target: &DestinationTable,
-    shape: &Arc<TableShape>,
+    shape: &Arc<TableDefinition>,
 ) -> Result<()> {
     let Some(before) = destination.fitted(&target.name) else {
         return Ok(());
@@ -243,17 +243,19 @@ pub(crate) fn accept(
 /// earlier definition `before`, and new ones to which it has given another value in older rows.
 pub(crate) fn unfilled(
     target: &DestinationTable,
-    shape: &TableShape,
-    before: &TableShape,
+    shape: &TableDefinition,
+    before: &TableDefinition,
 ) -> Vec<String> {
-    let is_unfilled =
-        |column: &&ColumnShape| match (target.column(&column.name), before.column(&column.name)) {
-            (Some(existing), None) => {
-                older(column, shape, Some(before)) != Some(existing.older.as_deref())
-            }
-            (None, Some(_)) => true,
-            _ => false,
-        };
+    let is_unfilled = |column: &&ColumnDefinition| match (
+        target.column(&column.name),
+        before.column(&column.name),
+    ) {
+        (Some(existing), None) => {
+            older(column, shape, Some(before)) != Some(existing.older.as_deref())
+        }
+        (None, Some(_)) => true,
+        _ => false,
+    };
     shape
         .columns
         .iter()
@@ -262,7 +264,7 @@ pub(crate) fn unfilled(
         .collect()
 }
 
-fn missing<'s>(target: &DestinationTable, shape: &'s TableShape) -> Vec<&'s ColumnShape> {
+fn missing<'s>(target: &DestinationTable, shape: &'s TableDefinition) -> Vec<&'s ColumnDefinition> {
     shape
         .columns
         .iter()
@@ -277,8 +279,8 @@ fn missing<'s>(target: &DestinationTable, shape: &'s TableShape) -> Vec<&'s Colu
 /// suggests a rename only if `before` has that column too.
 pub(crate) fn renamed(
     target: &DestinationTable,
-    shape: &TableShape,
-    before: Option<&TableShape>,
+    shape: &TableDefinition,
+    before: Option<&TableDefinition>,
 ) -> Option<String> {
     let missing = missing(target, shape);
     let computed = |name: &str| {
@@ -287,13 +289,13 @@ pub(crate) fn renamed(
             .iter()
             .any(|generated| generated.column.name == name)
     };
-    let is_left = |existing: &&TargetColumn| {
+    let is_left = |existing: &&DestinationColumn| {
         let had = before.is_none_or(|before| before.column(&existing.name).is_some());
         had && !existing.generated
             && shape.column(&existing.name).is_none()
             && !computed(&existing.name)
     };
-    let left: Vec<&TargetColumn> = target.columns.iter().filter(is_left).collect();
+    let left: Vec<&DestinationColumn> = target.columns.iter().filter(is_left).collect();
     let needed = left.iter().filter(|existing| existing.required).count();
     if missing.is_empty()
         || left.is_empty()
@@ -320,9 +322,9 @@ pub(crate) fn renamed(
 /// Returns the value of `column` in rows that are older than the column: text, or `Some(None)` for NULL. Returns `None`
 /// if the value cannot be known.
 fn older<'c>(
-    column: &'c ColumnShape,
-    shape: &TableShape,
-    before: Option<&TableShape>,
+    column: &'c ColumnDefinition,
+    shape: &TableDefinition,
+    before: Option<&TableDefinition>,
 ) -> Option<Option<&'c str>> {
     if column.older.is_some() {
         return Some(column.older.as_deref());
@@ -336,7 +338,7 @@ fn older<'c>(
 }
 
 /// Returns the statements that add `column` to `table`. `older` is the column's value in existing rows.
-fn add(table: &str, column: &ColumnShape, older: Option<&str>) -> String {
+fn add(table: &str, column: &ColumnDefinition, older: Option<&str>) -> String {
     let name = sql_name::quoted(&column.name);
     let collation = sql_name::collate(column.collation.as_deref());
     let mut out = format!(
@@ -366,8 +368,8 @@ fn add(table: &str, column: &ColumnShape, older: Option<&str>) -> String {
 /// the destination lacks, or whose value is unknown. Lists a NULL value only for a nullable column with a default.
 pub(crate) fn backfills(
     target: &DestinationTable,
-    shape: &TableShape,
-    latest: &TableShape,
+    shape: &TableDefinition,
+    latest: &TableDefinition,
 ) -> Vec<(String, String)> {
     let mut out = Vec::new();
     for column in latest
@@ -395,24 +397,24 @@ pub(crate) fn backfills(
 mod tests {
     use super::*;
 
-    fn column(name: &str) -> ColumnShape {
-        ColumnShape {
+    fn column(name: &str) -> ColumnDefinition {
+        ColumnDefinition {
             name: name.into(),
             type_name: "integer".into(),
-            ..ColumnShape::default()
+            ..ColumnDefinition::default()
         }
     }
 
-    fn shape(names: &[&str]) -> TableShape {
-        TableShape {
+    fn shape(names: &[&str]) -> TableDefinition {
+        TableDefinition {
             columns: names.iter().map(|name| column(name)).collect(),
             rewritten: Some("7".into()),
-            ..TableShape::default()
+            ..TableDefinition::default()
         }
     }
 
     fn target(names: &[&str]) -> DestinationTable {
-        let existing = |name: &&str| TargetColumn {
+        let existing = |name: &&str| DestinationColumn {
             name: (*name).to_owned(),
             quoted: sql_name::quoted(name),
             type_sql: "integer".into(),
@@ -442,7 +444,7 @@ mod tests {
 
     #[test]
     fn new_column_fills_existing_rows_with_the_sources_value() {
-        let with = |older: Option<&str>, default: Option<&str>, not_null| ColumnShape {
+        let with = |older: Option<&str>, default: Option<&str>, not_null| ColumnDefinition {
             older: older.map(str::to_owned),
             default: default.map(str::to_owned),
             not_null,

@@ -2,30 +2,30 @@
 
 use std::sync::Arc;
 
-use driftless_core::endpoint::SchemaAlignment;
+use driftless_core::endpoint::SchemaSyncScope;
 use driftless_core::error::{ErrorKind, Result};
 use driftless_core::model::{CheckFinding, SourceTable};
 
-use super::schema::SchemaStage;
-use super::schema_follower::SchemaFollower;
+use super::schema::SchemaCopyStage;
+use super::schema_follower::SchemaCopyingDestination;
 use super::{add_columns, extend_types};
 use crate::catalog;
 use crate::destination::locks;
-use crate::destination::session::WriterSession;
+use crate::destination::session::DestinationSession;
 use crate::destination::table::DestinationTable;
-use crate::table_shape::TableShape;
+use crate::table_shape::TableDefinition;
 
 pub(crate) async fn align(
-    follower: &SchemaFollower,
+    follower: &SchemaCopyingDestination,
     tables: &[Arc<SourceTable>],
-    how: SchemaAlignment,
+    how: SchemaSyncScope,
 ) -> Result<Vec<CheckFinding>> {
     let destination = &*follower.destination;
     let Some(schema) = follower.source_schema() else {
         return Ok(Vec::new());
     };
-    let session = WriterSession::for_schema(destination).await?;
-    let mut shapes = TableShape::of_all(tables)?;
+    let session = DestinationSession::for_schema(destination).await?;
+    let mut shapes = TableDefinition::of_all(tables)?;
     if destination.is_schema_manual {
         return schema.align_sequences(&session, &shapes, how, true).await;
     }
@@ -33,18 +33,18 @@ pub(crate) async fn align(
         &session.client,
         &shapes
             .iter()
-            .map(|shape| TableShape::clone(shape))
+            .map(|shape| TableDefinition::clone(shape))
             .collect::<Vec<_>>(),
     )
     .await?;
-    let counterpart = |shape: &TableShape| {
+    let counterpart = |shape: &TableDefinition| {
         there
             .iter()
             .find(|one| (&one.schema, &one.name) == (&shape.schema, &shape.name))
     };
     // Only the engine may create a table, because it then copies the rows.
     shapes.retain(|shape| counterpart(shape).is_some());
-    if how == SchemaAlignment::DryRun {
+    if how == SchemaSyncScope::DryRun {
         shapes.retain(|shape| {
             counterpart(shape)
                 .is_some_and(|other| !has_new_column(shape, other) && !has_other_type(shape, other))
@@ -53,10 +53,10 @@ pub(crate) async fn align(
     if shapes.is_empty() {
         return Ok(Vec::new());
     }
-    let stage = if how == SchemaAlignment::Live {
-        SchemaStage::Live
+    let stage = if how == SchemaSyncScope::Live {
+        SchemaCopyStage::Live
     } else {
-        SchemaStage::Consistent
+        SchemaCopyStage::Consistent
     };
     let mut found = Vec::new();
     let mut note = |result: Result<bool>| match result {
@@ -75,7 +75,7 @@ pub(crate) async fn align(
             }
         }),
     };
-    if matches!(how, SchemaAlignment::Replica | SchemaAlignment::Live) {
+    if matches!(how, SchemaSyncScope::Replica | SchemaSyncScope::Live) {
         locks::lock_tables(&session).await?;
         // The stream brings a new column or label only with the next row.
         for (shape, other) in shapes
@@ -109,21 +109,21 @@ pub(crate) async fn align(
         .await?;
     found.extend(
         schema
-            .differences(&session, &shapes, stage, how != SchemaAlignment::DryRun)
+            .differences(&session, &shapes, stage, how != SchemaSyncScope::DryRun)
             .await?,
     );
     found.extend(sequences);
     Ok(found)
 }
 
-fn has_new_column(source: &TableShape, sink: &TableShape) -> bool {
+fn has_new_column(source: &TableDefinition, sink: &TableDefinition) -> bool {
     source
         .columns
         .iter()
         .any(|column| sink.column(&column.name).is_none())
 }
 
-fn has_other_type(source: &TableShape, sink: &TableShape) -> bool {
+fn has_other_type(source: &TableDefinition, sink: &TableDefinition) -> bool {
     source.types.iter().any(|one| {
         sink.types
             .iter()

@@ -10,11 +10,11 @@ use driftless_core::error::{Error, ErrorKind, Result};
 use driftless_core::model::ChangeSelection;
 
 use crate::destination::DestinationDatabase;
-use crate::destination::session::WriterSession;
+use crate::destination::session::DestinationSession;
 use crate::errors::translate;
 use crate::session::TypedQueries as _;
 use crate::sql_name::{collate, literal, qualified, quoted};
-use crate::table_shape::{TableShape, UserTypeKind};
+use crate::table_shape::{TableDefinition, UserTypeKind};
 
 /// Name, type and collation of an attribute of a composite type.
 type CompositeField = (String, String, Option<String>);
@@ -44,7 +44,7 @@ pub(crate) async fn add_missing(
         .filter(|table| !table.is_pseudo());
     let written: HashSet<&str> = tables.map(|table| table.name.as_str()).collect();
     // Use a separate session: a new label is usable only after the transaction that adds it has ended.
-    let session = WriterSession::open(destination).await?;
+    let session = DestinationSession::open(destination).await?;
     let mut any = false;
     for table in source
         .tables()
@@ -52,7 +52,7 @@ pub(crate) async fn add_missing(
         .iter()
         .filter(|table| written.contains(table.name.as_str()))
     {
-        any |= extend(&session, &*TableShape::of(table)?)
+        any |= extend(&session, &*TableDefinition::of(table)?)
             .await
             .map_err(|error| error.in_tables([&table.name]))?;
     }
@@ -60,7 +60,7 @@ pub(crate) async fn add_missing(
 }
 
 /// The same for the types of one table.
-pub(crate) async fn extend(session: &WriterSession, shape: &TableShape) -> Result<bool> {
+pub(crate) async fn extend(session: &DestinationSession, shape: &TableDefinition) -> Result<bool> {
     let mut any = false;
     for one in &shape.types {
         let parts = match &one.kind {

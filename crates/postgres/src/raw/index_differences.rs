@@ -7,11 +7,11 @@
 use driftless_core::error::Result;
 use driftless_core::model::CheckFinding;
 
-use crate::destination::session::{WriterSession, get};
+use crate::destination::session::{DestinationSession, get};
 use crate::destination::table::DestinationTable;
 use crate::errors::translate;
 use crate::session::TypedQueries as _;
-use crate::table_shape::TableShape;
+use crate::table_shape::TableDefinition;
 
 /// Without a search path, the server qualifies names as it does in the source's definitions.
 const INDEXES: &str = "\
@@ -25,9 +25,9 @@ const INDEXES: &str = "\
 /// # Errors
 /// Connection errors.
 pub(crate) async fn differences(
-    session: &WriterSession,
+    session: &DestinationSession,
     target: &DestinationTable,
-    shape: &TableShape,
+    shape: &TableDefinition,
 ) -> Result<Vec<CheckFinding>> {
     let found = session.client.rows(INDEXES, &[&target.oid]).await;
     let found = found.map_err(|error| {
@@ -80,7 +80,7 @@ pub(crate) async fn differences(
 
 /// Returns the names of the source's indexes and unique constraints that the destination lacks, and the statements that
 /// create them. `None` if it lacks none.
-fn lacking(shape: &TableShape, found: &[(String, String, bool)]) -> Option<(String, String)> {
+fn lacking(shape: &TableDefinition, found: &[(String, String, bool)]) -> Option<(String, String)> {
     let table = shape.table_name();
     let constraints = shape
         .constraints

@@ -11,11 +11,11 @@ use std::sync::Arc;
 use driftless_core::error::Result;
 use uuid::Uuid;
 
-use crate::destination::session::WriterSession;
+use crate::destination::session::DestinationSession;
 use crate::errors::translate;
 use crate::session::TypedQueries as _;
 use crate::sql_name;
-use crate::table_shape::TableShape;
+use crate::table_shape::TableDefinition;
 
 /// LIMIT: bytes in a name. The server truncates longer names.
 const NAME_MAX: usize = 63;
@@ -31,9 +31,9 @@ const TAKEN: &str = "\
 /// # Errors
 /// Connection errors.
 pub(crate) async fn free(
-    session: &WriterSession,
-    shape: Arc<TableShape>,
-) -> Result<Arc<TableShape>> {
+    session: &DestinationSession,
+    shape: Arc<TableDefinition>,
+) -> Result<Arc<TableDefinition>> {
     let constraints = shape
         .constraints
         .iter()
@@ -56,7 +56,7 @@ pub(crate) async fn free(
     if taken.is_empty() {
         return Ok(shape);
     }
-    let mut shape = TableShape::clone(&shape);
+    let mut shape = TableDefinition::clone(&shape);
     for name in &taken {
         rename(&mut shape, name);
     }
@@ -64,7 +64,7 @@ pub(crate) async fn free(
 }
 
 /// Renames the index `name` in `shape`. The new name contains a hash of the table's name, so no other table gets it.
-fn rename(shape: &mut TableShape, name: &str) {
+fn rename(shape: &mut TableDefinition, name: &str) {
     let suffix = format!(
         "_{:08x}",
         Uuid::new_v5(&Uuid::NAMESPACE_OID, shape.full_name().as_bytes())
@@ -110,7 +110,7 @@ fn with_name(definition: &str, name: &str, other: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::table_shape::IndexShape;
+    use crate::table_shape::IndexDefinition;
 
     #[test]
     fn renamed_index_has_the_new_name_in_its_definition() {
@@ -126,15 +126,15 @@ mod tests {
                 "CREATE UNIQUE INDEX \"NEW\" ON public.t (v)",
             ),
         ] {
-            let index = IndexShape {
+            let index = IndexDefinition {
                 name: name.into(),
                 unique: false,
                 definition: definition.into(),
             };
-            let mut shape = TableShape {
+            let mut shape = TableDefinition {
                 indexes: vec![index],
                 key_index: name.into(),
-                ..TableShape::default()
+                ..TableDefinition::default()
             };
             rename(&mut shape, name);
             assert!(

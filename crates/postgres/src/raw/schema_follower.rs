@@ -6,13 +6,13 @@ use super::schema::SchemaSync;
 use crate::destination::DestinationDatabase;
 
 /// A destination, with the means to give it the schema of its source.
-pub(crate) struct SchemaFollower {
+pub(crate) struct SchemaCopyingDestination {
     /// The database whose schema follows.
     pub destination: Arc<DestinationDatabase>,
     schema: Option<SchemaSync>,
 }
 
-impl SchemaFollower {
+impl SchemaCopyingDestination {
     /// Creates the follower. `schema` is `None` unless the pipeline copies raw tables of another PostgreSQL database.
     pub(crate) fn new(destination: DestinationDatabase, schema: Option<SchemaSync>) -> Self {
         Self {

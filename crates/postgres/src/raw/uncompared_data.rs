@@ -6,16 +6,16 @@
 use std::collections::BTreeSet;
 
 use driftless_core::error::Result;
-use driftless_core::model::UncomparedData;
+use driftless_core::model::UnverifiedData;
 use tokio_postgres::Client;
 
 use super::sequences;
-use crate::catalog::{self, CatalogPurpose, TablePattern, TableScope};
+use crate::catalog::{self, CatalogReadPurpose, ReplicatedTableScope, TablePattern};
 use crate::errors::translate;
 use crate::raw::sequences::lookup::find_sequences;
 use crate::session::TypedQueries as _;
 use crate::sql_name::{self, TableName};
-use crate::table_shape::{ColumnShape, GeneratedColumn, TableShape};
+use crate::table_shape::{ColumnDefinition, GeneratedColumn, TableDefinition};
 
 const ATTEMPT: &str = "look for data that is not copied";
 
@@ -36,7 +36,7 @@ pub(crate) async fn of_source(
     client: &Client,
     patterns: &[TablePattern],
     everything: bool,
-) -> Result<Vec<UncomparedData>> {
+) -> Result<Vec<UnverifiedData>> {
     let mut all = Vec::new();
     let rows = client
         .rows(RELATIONS, &[])
@@ -76,7 +76,7 @@ pub(crate) async fn of_source(
                 "copy it with TimescaleDB's own tools: its rows are in chunks",
             ),
         };
-        all.push(UncomparedData::new(
+        all.push(UnverifiedData::new(
             format!("{what} {} is not copied", name.text()),
             fix,
         ));
@@ -84,15 +84,15 @@ pub(crate) async fn of_source(
     if everything {
         let found = catalog::find(
             client,
-            &TableScope::Raw(patterns.to_vec()),
-            CatalogPurpose::Scan,
+            &ReplicatedTableScope::Raw(patterns.to_vec()),
+            CatalogReadPurpose::Scan,
         )
         .await?;
         for refusal in found.refused {
             let what = format!("table {} is not copied: {}", refusal.table, refusal.why);
-            all.push(UncomparedData {
+            all.push(UnverifiedData {
                 is_requested: true,
-                ..UncomparedData::new(what, "")
+                ..UnverifiedData::new(what, "")
             });
         }
         let tables: Vec<u32> = found.tables.iter().map(|table| table.oid).collect();
@@ -100,9 +100,9 @@ pub(crate) async fn of_source(
             let what = format!(
                 "the role may not read sequence {sequence}; `driftless check` prints the grant"
             );
-            all.push(UncomparedData {
+            all.push(UnverifiedData {
                 is_requested: true,
-                ..UncomparedData::new(what, "")
+                ..UnverifiedData::new(what, "")
             });
         }
     }
@@ -115,7 +115,7 @@ pub(crate) async fn of_source(
              destination"
         );
         let fix = "copy them yourself (`pg_dump --large-objects`), or keep the data in a column of type bytea";
-        all.push(UncomparedData::new(what, fix));
+        all.push(UnverifiedData::new(what, fix));
     }
     Ok(all)
 }
@@ -125,10 +125,10 @@ pub(crate) async fn of_source(
 pub(crate) async fn of_destination(
     source: &Client,
     sink: &Client,
-    scope: &TableScope,
+    scope: &ReplicatedTableScope,
     count: bool,
-) -> Result<Vec<UncomparedData>> {
-    let shapes = catalog::find(source, scope, CatalogPurpose::Scan)
+) -> Result<Vec<UnverifiedData>> {
+    let shapes = catalog::find(source, scope, CatalogReadPurpose::Scan)
         .await?
         .tables;
     let theirs = catalog::counterparts(sink, &shapes).await?;
@@ -142,7 +142,7 @@ pub(crate) async fn of_destination(
         else {
             // Without `count`, this is no finding: the first copy, which creates the tables, may not have run yet.
             all.extend(count.then(|| {
-                UncomparedData::new(
+                UnverifiedData::new(
                     format!("table {table} does not exist at the destination"),
                     "",
                 )
@@ -152,14 +152,14 @@ pub(crate) async fn of_destination(
         for computed in &ours.generated {
             all.extend(check_generated_column(sink, theirs, computed, count).await?);
         }
-        for ColumnShape { name, .. } in theirs
+        for ColumnDefinition { name, .. } in theirs
             .all_columns()
             .filter(|one| ours.all_columns().all(|c| c.name != one.name))
         {
             let what = format!(
                 "column {name:?} of table {table} exists only at the destination, and is not compared"
             );
-            all.push(UncomparedData::new(what, ""));
+            all.push(UnverifiedData::new(what, ""));
         }
         sequences.extend(
             ours.sequences
@@ -167,7 +167,7 @@ pub(crate) async fn of_destination(
                 .map(|one| TableName::new(&*one.schema, &*one.name)),
         );
     }
-    let (TableScope::Raw(patterns), true) = (scope, count) else {
+    let (ReplicatedTableScope::Raw(patterns), true) = (scope, count) else {
         return Ok(all);
     };
     all.extend(orphaned_tables(source, sink, patterns).await?);
@@ -186,7 +186,7 @@ pub(crate) async fn of_destination(
             "sequence {} does not exist at the destination, or the role may not read it",
             name.text()
         );
-        all.push(UncomparedData::new(what, ""));
+        all.push(UnverifiedData::new(what, ""));
     }
     Ok(all)
 }
@@ -196,7 +196,7 @@ async fn orphaned_tables(
     source: &Client,
     sink: &Client,
     patterns: &[TablePattern],
-) -> Result<Vec<UncomparedData>> {
+) -> Result<Vec<UnverifiedData>> {
     let is_there = async |client: &Client, table: &TableName| {
         let sql = "select exists(select from pg_catalog.pg_class c join pg_catalog.pg_namespace n on n.oid = c.relnamespace \
              where n.nspname = $1 and c.relname = $2)";
@@ -218,7 +218,7 @@ async fn orphaned_tables(
                 "table {} exists only at the destination: the source no longer has it",
                 table.text()
             );
-            all.push(UncomparedData::new(what, format!("drop table {table}")));
+            all.push(UnverifiedData::new(what, format!("drop table {table}")));
         }
     }
     Ok(all)
@@ -229,10 +229,10 @@ async fn orphaned_tables(
 /// `count` is set, also counts the destination's rows in which the column has a wrong value.
 async fn check_generated_column(
     sink: &Client,
-    theirs: &TableShape,
+    theirs: &TableDefinition,
     ours: &GeneratedColumn,
     count: bool,
-) -> Result<Option<UncomparedData>> {
+) -> Result<Option<UnverifiedData>> {
     let name = &ours.column.name;
     let table = theirs.full_name();
     let quoted = theirs.table_name();
@@ -247,7 +247,7 @@ async fn check_generated_column(
         let what = format!(
             "the destination's table {table} lacks column {name:?}, which the source computes"
         );
-        return Ok(Some(UncomparedData::new(what, "")));
+        return Ok(Some(UnverifiedData::new(what, "")));
     }
     let column = sql_name::quoted(name);
     let mut differ = 0;
@@ -283,8 +283,8 @@ async fn check_generated_column(
         "alter table {quoted} drop column {column}, add column {column} {kind} generated always as ({expression}) \
          stored"
     );
-    Ok((is_ordinary || differ > 0).then(|| UncomparedData {
+    Ok((is_ordinary || differ > 0).then(|| UnverifiedData {
         rows: differ.unsigned_abs(),
-        ..UncomparedData::new(what, fix)
+        ..UnverifiedData::new(what, fix)
     }))
 }

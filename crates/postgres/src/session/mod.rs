@@ -6,7 +6,7 @@ mod pool;
 pub(crate) mod settings;
 mod typed_queries;
 
-pub(crate) use pool::SnapshotName;
+pub(crate) use pool::ExportedSnapshotName;
 pub use pool::{PooledSession, SessionPool};
 pub use settings::SessionSettings;
 pub(crate) use typed_queries::{QueryParameters, TypedQueries};

@@ -27,11 +27,11 @@ const LIFE: Duration = Duration::from_secs(30);
 pub struct SessionPool {
     idle: Arc<Mutex<Vec<PooledSession>>>,
     /// By login, and also of sessions that never return here.
-    servers: Arc<Mutex<BTreeMap<Arc<str>, ReachedServer>>>,
+    servers: Arc<Mutex<BTreeMap<Arc<str>, LastReachedServer>>>,
 }
 
 /// Where a connection string has last led.
-struct ReachedServer {
+struct LastReachedServer {
     /// When that server was started. Unlike its system identifier, no copy of it shares that.
     started: SystemTime,
     /// When a session with it was last handed out.
@@ -41,9 +41,9 @@ struct ReachedServer {
 
 /// The name of an exported snapshot. Only clones are equal, because two servers may choose the same name.
 #[derive(Clone)]
-pub(crate) struct SnapshotName(Arc<str>);
+pub(crate) struct ExportedSnapshotName(Arc<str>);
 
-impl SnapshotName {
+impl ExportedSnapshotName {
     /// Takes the result of `pg_export_snapshot`.
     pub(crate) fn new(name: &str) -> Self {
         Self(name.into())
@@ -55,7 +55,7 @@ impl SnapshotName {
     }
 }
 
-impl PartialEq for SnapshotName {
+impl PartialEq for ExportedSnapshotName {
     fn eq(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.0, &other.0)
     }
@@ -73,7 +73,7 @@ pub struct PooledSession {
     started: SystemTime,
     expires: Instant,
     /// The snapshot in which its open transaction reads.
-    pub(crate) snapshot: Option<SnapshotName>,
+    pub(crate) snapshot: Option<ExportedSnapshotName>,
     pool: Weak<Mutex<Vec<Self>>>,
 }
 
@@ -96,7 +96,7 @@ impl SessionPool {
     }
 
     /// Takes the open session that was used last among those that read in `snapshot`.
-    pub(crate) fn take_in(&self, snapshot: &SnapshotName) -> Option<PooledSession> {
+    pub(crate) fn take_in(&self, snapshot: &ExportedSnapshotName) -> Option<PooledSession> {
         let mut idle = self.idle.lock();
         idle.retain(PooledSession::is_usable);
         let index = idle
@@ -106,7 +106,7 @@ impl SessionPool {
     }
 
     /// Ends the transactions of the idle sessions that read in `snapshot`, and offers them to everybody.
-    pub(crate) fn release(&self, snapshot: &SnapshotName) {
+    pub(crate) fn release(&self, snapshot: &ExportedSnapshotName) {
         while let Some(mut session) = self.take_in(snapshot) {
             session.send("rollback");
             session.snapshot = None;
@@ -152,7 +152,7 @@ impl SessionPool {
             other => other.map(|other| other.last_use),
         };
 
-        let reached = ReachedServer {
+        let reached = LastReachedServer {
             started,
             last_use: Instant::now(),
             last_use_elsewhere,

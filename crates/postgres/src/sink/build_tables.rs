@@ -9,25 +9,25 @@
 
 use std::sync::Arc;
 
-use driftless_core::endpoint::SchemaAlignment;
+use driftless_core::endpoint::SchemaSyncScope;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{CheckFinding, DataLayout, SourceTable};
 use tokio_postgres::error::SqlState;
 
-use super::table_survey::{DestinationSurvey, UpcomingRowOrigin};
+use super::table_survey::{DestinationTableDifferences, UpcomingRowOrigin};
 use super::teleport_tables;
 use crate::audit;
 use crate::destination::create_table::{self, dry_run};
 use crate::destination::locks;
-use crate::destination::session::WriterSession;
+use crate::destination::session::DestinationSession;
 use crate::destination::table::DestinationTable;
 use crate::errors::{join_findings, translate};
 use crate::raw::add_columns::unfilled;
 use crate::raw::index_names;
-use crate::raw::schema::SchemaStage;
-use crate::raw::schema_follower::SchemaFollower;
+use crate::raw::schema::SchemaCopyStage;
+use crate::raw::schema_follower::SchemaCopyingDestination;
 use crate::session::TypedQueries as _;
-use crate::table_shape::TableShape;
+use crate::table_shape::TableDefinition;
 
 /// Returns the tables that were dropped, or that have a column without its values: see
 /// [`driftless_core::sink::Sink::lost`].
@@ -35,7 +35,7 @@ use crate::table_shape::TableShape;
 /// # Errors
 /// Connection errors.
 pub(crate) async fn lost(
-    follower: &SchemaFollower,
+    follower: &SchemaCopyingDestination,
     tables: &[Arc<SourceTable>],
 ) -> Result<Vec<String>> {
     let destination = &*follower.destination;
@@ -44,8 +44,8 @@ pub(crate) async fn lost(
     if destination.layout == DataLayout::Cluster || tables.is_empty() {
         return Ok(lost);
     }
-    let session = WriterSession::for_schema(destination).await?;
-    let shapes = TableShape::of_all(tables)?;
+    let session = DestinationSession::for_schema(destination).await?;
+    let shapes = TableDefinition::of_all(tables)?;
     destination.load_fits(&session.client).await?;
     for (shape, target) in shapes
         .iter()
@@ -71,7 +71,7 @@ pub(crate) async fn lost(
 
 /// Creates the tables that must exist before the first change: see [`driftless_core::sink::Sink::prepare`].
 pub(super) async fn prepare(
-    follower: &SchemaFollower,
+    follower: &SchemaCopyingDestination,
     tables: &[Arc<SourceTable>],
     next: UpcomingRowOrigin,
 ) -> Result<()> {
@@ -80,7 +80,7 @@ pub(super) async fn prepare(
     if destination.layout == DataLayout::Cluster {
         return Ok(());
     }
-    let session = WriterSession::for_schema(destination).await?;
+    let session = DestinationSession::for_schema(destination).await?;
     // Each partition of a topic is a pipeline of its own, a *sibling*.
     if destination.has_siblings {
         locks::lock_tables(&session).await?;
@@ -94,14 +94,15 @@ pub(super) async fn prepare(
             next
         };
     let load = next == UpcomingRowOrigin::Load;
-    let shapes = TableShape::of_all(tables)?;
+    let shapes = TableDefinition::of_all(tables)?;
     if let Some(schema) = follower
         .schema()
         .filter(|_| next == UpcomingRowOrigin::Resync)
     {
         Box::pin(schema.rename_tables(&session, &shapes)).await?;
     }
-    let mut survey = DestinationSurvey::of(&session, follower, &shapes, next, false).await?;
+    let mut survey =
+        DestinationTableDifferences::of(&session, follower, &shapes, next, false).await?;
     // With `load`, keys and indexes are built only after the first copy. So find out now whether the server would
     // refuse them. Without `load`, `create_tables` builds them at once.
     if load && follower.schema().is_none() {
@@ -139,7 +140,7 @@ pub(super) async fn prepare(
         }
         if is_any_missing {
             // The stream sends each value once, and may have done so before its sequence existed here.
-            Box::pin(schema.align_sequences(&session, &shapes, SchemaAlignment::Replica, false))
+            Box::pin(schema.align_sequences(&session, &shapes, SchemaSyncScope::Replica, false))
                 .await?;
         }
         return if load || (!is_any_missing && next == UpcomingRowOrigin::Stream) {
@@ -161,7 +162,7 @@ pub(super) async fn prepare(
 
 /// Creates the table `audit_version`, unless Teleport has done so. That table tells Teleport that the table of audit
 /// events exists.
-async fn create_audit_version(session: &WriterSession) -> Result<()> {
+async fn create_audit_version(session: &DestinationSession) -> Result<()> {
     let found = DestinationTable::find(session, "public", "audit_version").await?;
     if found.is_some_and(|found| !found.was_empty) {
         return Ok(());
@@ -183,15 +184,15 @@ async fn create_audit_version(session: &WriterSession) -> Result<()> {
 /// # Errors
 /// Connection errors.
 pub(crate) async fn refusals(
-    session: &WriterSession,
-    follower: &SchemaFollower,
+    session: &DestinationSession,
+    follower: &SchemaCopyingDestination,
     tables: &[Arc<SourceTable>],
     load: bool,
 ) -> Result<Vec<CheckFinding>> {
-    let mut survey = DestinationSurvey::of(
+    let mut survey = DestinationTableDifferences::of(
         session,
         follower,
-        &TableShape::of_all(tables)?,
+        &TableDefinition::of_all(tables)?,
         UpcomingRowOrigin::of(load),
         true,
     )
@@ -199,7 +200,7 @@ pub(crate) async fn refusals(
     survey.findings.extend(
         match follower.schema().filter(|_| !survey.missing.is_empty()) {
             Some(schema) => {
-                Box::pin(schema.preflight(session, &TableShape::of_all(tables)?)).await?
+                Box::pin(schema.preflight(session, &TableDefinition::of_all(tables)?)).await?
             }
             None => dry_run(session, &survey.missing).await?,
         },
@@ -209,8 +210,8 @@ pub(crate) async fn refusals(
 
 /// Creates tables from their scripts. With `load`, their keys and indexes are left for [`settle`].
 async fn create_tables(
-    session: &WriterSession,
-    shapes: &[Arc<TableShape>],
+    session: &DestinationSession,
+    shapes: &[Arc<TableDefinition>],
     load: bool,
 ) -> Result<()> {
     const RECORD: &str = "insert into driftless.made_table select unnest($1), $2 \
@@ -251,12 +252,15 @@ async fn create_tables(
 }
 
 /// Builds the keys and indexes that [`prepare`] left for later: see [`driftless_core::sink::Sink::settle`].
-pub(crate) async fn settle(follower: &SchemaFollower, tables: &[Arc<SourceTable>]) -> Result<()> {
+pub(crate) async fn settle(
+    follower: &SchemaCopyingDestination,
+    tables: &[Arc<SourceTable>],
+) -> Result<()> {
     let destination = &*follower.destination;
     if destination.layout == DataLayout::Cluster {
         return Ok(());
     }
-    let session = WriterSession::for_schema(destination).await?;
+    let session = DestinationSession::for_schema(destination).await?;
     let waiting = session
         .client
         .values(
@@ -270,13 +274,13 @@ pub(crate) async fn settle(follower: &SchemaFollower, tables: &[Arc<SourceTable>
             "look up which tables of the destination still need their keys",
         )
     })?;
-    let shapes = TableShape::of_all(tables)?;
+    let shapes = TableDefinition::of_all(tables)?;
     if let Some(schema) = follower.schema().filter(|_| {
         shapes
             .iter()
             .any(|shape| waiting.contains(&shape.full_name()))
     }) {
-        Box::pin(schema.restore(&session, &shapes, SchemaStage::Keys)).await?;
+        Box::pin(schema.restore(&session, &shapes, SchemaCopyStage::Keys)).await?;
     }
     // After a restore, these statements find out what is still missing, and why.
     for shape in shapes {
@@ -330,7 +334,7 @@ pub(crate) async fn settle(follower: &SchemaFollower, tables: &[Arc<SourceTable>
 /// driftless removes neither row, because the conflict may be temporary. An interrupted copy reads its rows at
 /// different times. If a unique value moves from row A to row B in between, the copy may have the value in both rows.
 /// The conflict ends when the pipeline brings the change of row A.
-fn refused_by_rows(shape: &TableShape, error: &tokio_postgres::Error) -> Option<String> {
+fn refused_by_rows(shape: &TableDefinition, error: &tokio_postgres::Error) -> Option<String> {
     let excluded = [SqlState::UNIQUE_VIOLATION, SqlState::EXCLUSION_VIOLATION];
     let db = error
         .as_db_error()

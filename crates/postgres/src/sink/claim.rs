@@ -22,14 +22,14 @@ use tokio_postgres::error::SqlState;
 use super::keepalive;
 use crate::check::sink_checks;
 use crate::destination::DestinationDatabase;
-use crate::destination::session::{WriterSession, refuse_standby};
+use crate::destination::session::{DestinationSession, refuse_standby};
 use crate::errors::translate;
 use crate::ledger;
 use crate::ledger::LOCK_TABLES;
-use crate::raw::schema_follower::SchemaFollower;
+use crate::raw::schema_follower::SchemaCopyingDestination;
 use crate::session::{QueryParameters, TypedQueries as _};
 use crate::writer::fence::{HOLD, end_sessions};
-use crate::writer::lane::PgLane;
+use crate::writer::lane::PostgresLaneWriter;
 
 /// Takes the lock that serializes the claims of pipeline `$1`.
 pub(super) const LOCK: &str = "select pg_advisory_xact_lock(hashtext('driftless'), hashtext($1))";
@@ -42,11 +42,11 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Claims one lane of a pipeline: see [`driftless_core::sink::Sink::claim`].
 pub(crate) async fn claim(
-    follower: &Arc<SchemaFollower>,
+    follower: &Arc<SchemaCopyingDestination>,
     claim: &LaneClaim,
-) -> Result<(LaneRecord, PgLane)> {
+) -> Result<(LaneRecord, PostgresLaneWriter)> {
     let destination = &*follower.destination;
-    let session = WriterSession::open(destination).await?;
+    let session = DestinationSession::open(destination).await?;
     let LaneTakeover {
         lane: record,
         record: PipelineRecord { foreign, .. },
@@ -61,12 +61,12 @@ pub(crate) async fn claim(
             .superuser_warning
             .call_once(|| tracing::warn!(fix = found.advice, "at the destination, {}", found.what));
     }
-    let lane = PgLane::new(follower, claim, foreign, session, &record);
+    let lane = PostgresLaneWriter::new(follower, claim, foreign, session, &record);
     Ok((record, lane))
 }
 
 /// Logs a warning if driftless' database role may not change server settings that driftless needs.
-fn warn_about_settings(session: &WriterSession, layout: DataLayout, is_teleports: bool) {
+fn warn_about_settings(session: &DestinationSession, layout: DataLayout, is_teleports: bool) {
     // Skip `log_parameter_max_length` here: the check of `logs_parameters` below covers it.
     let settings = session
         .refused
@@ -103,7 +103,7 @@ fn warn_about_settings(session: &WriterSession, layout: DataLayout, is_teleports
 
 /// Creates the tables for driftless' records, unless they exist. In the Teleport layout, also creates Teleport's
 /// tables.
-async fn create_tables(session: &WriterSession, layout: DataLayout) -> Result<()> {
+async fn create_tables(session: &DestinationSession, layout: DataLayout) -> Result<()> {
     let client = &session.client;
     let broken = |error| {
         translate(
@@ -128,7 +128,7 @@ async fn create_tables(session: &WriterSession, layout: DataLayout) -> Result<()
 /// # Errors
 /// Those of [`LaneTakeover::of`]. Config, if the pipeline is new, and another one writes to the same table `kv`.
 pub(crate) async fn decide(
-    session: &WriterSession,
+    session: &DestinationSession,
     layout: DataLayout,
     claim: &LaneClaim,
     known: Option<&PipelineRecord>,
@@ -164,7 +164,7 @@ pub(crate) async fn decide(
 }
 
 async fn raise_epoch(
-    session: &WriterSession,
+    session: &DestinationSession,
     layout: DataLayout,
     claim: &LaneClaim,
 ) -> Result<LaneTakeover> {
@@ -226,7 +226,7 @@ async fn end_previous_sessions(
 
 /// Begins a transaction, and does the part of a claim that needs the locks.
 async fn under_lock(
-    session: &WriterSession,
+    session: &DestinationSession,
     layout: DataLayout,
     claim: &LaneClaim,
 ) -> Result<LaneTakeover> {
@@ -305,7 +305,7 @@ async fn record_claim(
     Ok(())
 }
 
-/// Replaces the control record: see [`driftless_core::control_record::ControlStore::swap`].
+/// Replaces the control record: see [`driftless_core::control_record::ControlRecordStore::swap`].
 pub(crate) async fn swap_control(
     destination: &DestinationDatabase,
     seen: Option<&str>,

@@ -6,23 +6,23 @@ use driftless_core::error::{ErrorKind, Result};
 use driftless_core::model::{CheckFinding, DataLayout, LaneClaim, SourceTable};
 
 use super::{build_tables, teleport_tables};
-use crate::destination::session::WriterSession;
+use crate::destination::session::DestinationSession;
 use crate::destination::table::DestinationTable;
 use crate::destination::{create_table, locks};
 use crate::ledger;
-use crate::raw::schema_follower::SchemaFollower;
+use crate::raw::schema_follower::SchemaCopyingDestination;
 use crate::session::TypedQueries;
 
 /// Finds the problems that driftless can detect before it copies the first row: see
 /// [`driftless_core::sink::Sink::preflight`].
 pub(super) async fn preflight(
-    follower: &SchemaFollower,
+    follower: &SchemaCopyingDestination,
     claim: &LaneClaim,
     tables: &[Arc<SourceTable>],
     load: bool,
 ) -> Result<Vec<CheckFinding>> {
     let destination = &*follower.destination;
-    let session = WriterSession::for_schema(destination).await?;
+    let session = DestinationSession::for_schema(destination).await?;
     session.client.send(locks::SET_READ_TIMEOUT);
     let mut refused = Vec::new();
     let known = ledger::inspect(&session.client, &claim.pipeline).await?;

@@ -8,15 +8,15 @@ use tokio_postgres::error::SqlState;
 
 use super::teleport_tables;
 use crate::catalog;
-use crate::destination::session::WriterSession;
+use crate::destination::session::DestinationSession;
 use crate::destination::table::DestinationTable;
 use crate::errors::translate;
 use crate::raw::schema::diff;
-use crate::raw::schema_follower::SchemaFollower;
+use crate::raw::schema_follower::SchemaCopyingDestination;
 use crate::raw::{add_columns, extend_types, index_differences, index_names};
 use crate::session::TypedQueries as _;
 use crate::sql_name::{self, quoted};
-use crate::table_shape::{ColumnShape, TableShape};
+use crate::table_shape::{ColumnDefinition, TableDefinition};
 
 /// Returns the statements that remove what keeps the columns `$2` of table `$1` from getting another type.
 const BLOCKERS: &str = "select distinct format('drop %s if exists %s cascade; ', o.type, o.identity) from pg_depend d \
@@ -44,25 +44,25 @@ impl UpcomingRowOrigin {
 }
 
 /// The differences between the destination's tables and the source's.
-pub(super) struct DestinationSurvey<'a> {
-    session: &'a WriterSession,
-    follower: &'a SchemaFollower,
+pub(super) struct DestinationTableDifferences<'a> {
+    session: &'a DestinationSession,
+    follower: &'a SchemaCopyingDestination,
     next: UpcomingRowOrigin,
     /// Whether to change nothing, and to collect warnings too.
     is_dry: bool,
     /// Tables to create.
-    pub missing: Vec<Arc<TableShape>>,
+    pub missing: Vec<Arc<TableDefinition>>,
     /// Findings about tables that cannot take the source's rows, or may refuse some of them.
     pub findings: Vec<CheckFinding>,
     /// The names of these tables.
     pub unfit: Vec<String>,
 }
 
-impl<'a> DestinationSurvey<'a> {
+impl<'a> DestinationTableDifferences<'a> {
     pub(super) async fn of(
-        session: &'a WriterSession,
-        follower: &'a SchemaFollower,
-        shapes: &[Arc<TableShape>],
+        session: &'a DestinationSession,
+        follower: &'a SchemaCopyingDestination,
+        shapes: &[Arc<TableDefinition>],
         next: UpcomingRowOrigin,
         is_dry: bool,
     ) -> Result<Self> {
@@ -102,7 +102,7 @@ impl<'a> DestinationSurvey<'a> {
         Ok(this)
     }
 
-    async fn add_missing(&mut self, shape: &Arc<TableShape>) -> Result<()> {
+    async fn add_missing(&mut self, shape: &Arc<TableDefinition>) -> Result<()> {
         if self.follower.destination.is_schema_manual {
             let advice = "with `schema: manual`, create it there: `pg_dump --schema-only --no-publications SOURCE`";
             self.findings.push(CheckFinding::error(
@@ -121,7 +121,11 @@ impl<'a> DestinationSurvey<'a> {
         Ok(())
     }
 
-    async fn check(&mut self, shape: &Arc<TableShape>, mut target: DestinationTable) -> Result<()> {
+    async fn check(
+        &mut self,
+        shape: &Arc<TableDefinition>,
+        mut target: DestinationTable,
+    ) -> Result<()> {
         let Self {
             session,
             follower,
@@ -206,7 +210,7 @@ impl<'a> DestinationSurvey<'a> {
     }
 
     /// Whether a row of the destination's table `there` is null in a column of the source's key.
-    async fn has_null_key(&self, shape: &TableShape, there: &TableShape) -> Result<bool> {
+    async fn has_null_key(&self, shape: &TableDefinition, there: &TableDefinition) -> Result<bool> {
         let key = shape
             .key
             .iter()
@@ -228,7 +232,7 @@ impl<'a> DestinationSurvey<'a> {
     }
 
     /// Returns the statements that make a table fit.
-    async fn remedy(&self, shape: &Arc<TableShape>, lacks_key: bool) -> Result<String> {
+    async fn remedy(&self, shape: &Arc<TableDefinition>, lacks_key: bool) -> Result<String> {
         const ALTER: &str = "alter the table to match the source, or drop the table if it is empty: driftless creates it again";
         let there = catalog::counterparts(&self.session.client, std::slice::from_ref(shape))
             .await?
@@ -255,7 +259,7 @@ impl<'a> DestinationSurvey<'a> {
             // The statements may name them.
             add_columns::create_types(self.session, self.follower, shape).await?;
         }
-        let is_retyped = |one: &&ColumnShape| {
+        let is_retyped = |one: &&ColumnDefinition| {
             shape
                 .column(&one.name)
                 .is_some_and(|at| shape.columns[at].type_name != one.type_name)
@@ -280,14 +284,14 @@ impl<'a> DestinationSurvey<'a> {
 
 /// Lists the columns that are generated columns at the source, but ordinary columns in the destination. The pipeline
 /// does not carry their values.
-fn not_generated(target: &DestinationTable, shape: &TableShape) -> Vec<String> {
+fn not_generated(target: &DestinationTable, shape: &TableDefinition) -> Vec<String> {
     let is_ordinary = |name: &str| {
         target
             .column(name)
             .is_some_and(|existing| !existing.generated)
     };
     let columns = shape.generated.iter().map(|generated| &generated.column);
-    let clause = |column: &ColumnShape| {
+    let clause = |column: &ColumnDefinition| {
         let expression = column.default.as_deref().unwrap_or_default();
         format!(
             "has column {:?} as an ordinary column, but the source generates it as {expression}",
@@ -301,7 +305,7 @@ fn not_generated(target: &DestinationTable, shape: &TableShape) -> Vec<String> {
 }
 
 /// Returns a warning that names the columns that allow NULL in the source but not in the destination.
-fn stricter_not_null(target: &DestinationTable, shape: &TableShape) -> Option<CheckFinding> {
+fn stricter_not_null(target: &DestinationTable, shape: &TableDefinition) -> Option<CheckFinding> {
     let is_not_null = |name: &str| {
         target
             .column(name)
@@ -332,7 +336,7 @@ fn stricter_not_null(target: &DestinationTable, shape: &TableShape) -> Option<Ch
 /// Returns an error finding if the table has a unique index besides its key. Such a table needs all changes in order,
 /// but a source with several partitions (a topic) orders them only per key. If a unique value moves from row A to row
 /// B, the change of B could arrive first and violate the index.
-fn needs_total_order(shape: &TableShape) -> Option<CheckFinding> {
+fn needs_total_order(shape: &TableDefinition) -> Option<CheckFinding> {
     let constraints = shape
         .constraints
         .iter()
@@ -356,7 +360,7 @@ fn needs_total_order(shape: &TableShape) -> Option<CheckFinding> {
 }
 
 /// Returns whether driftless has built the keys of a table; `None` if it did not create the table.
-async fn settled(session: &WriterSession, shape: &TableShape) -> Result<Option<bool>> {
+async fn settled(session: &DestinationSession, shape: &TableDefinition) -> Result<Option<bool>> {
     let text = "select settled from driftless.made_table where name = $1";
     match session
         .client

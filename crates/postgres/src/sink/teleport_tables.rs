@@ -3,16 +3,16 @@
 //! Invariant: an existing `kv` is checked and never altered.
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{CheckpointEntry, Position};
+use driftless_core::model::{CheckpointMarker, Position};
 
 use crate::destination::create_table;
-use crate::destination::session::WriterSession;
+use crate::destination::session::DestinationSession;
 use crate::destination::table::DestinationTable;
 use crate::errors::translate;
 use crate::ledger::LOCK_TABLES;
 use crate::session::TypedQueries as _;
 use crate::sql_name::{literal, qualified};
-use crate::table_shape::{CreateTableScript, TableShape};
+use crate::table_shape::{CreateTableScript, TableDefinition};
 use crate::{audit, kv_row};
 
 /// The version of Teleport's schema that driftless knows.
@@ -30,10 +30,10 @@ const VERSIONS: &str =
 const EVENTS: &str = "event_time timestamptz not null, event_id uuid not null, event_type text not null, \
     session_id uuid not null, event_data json not null, creation_time timestamptz not null default now()";
 
-fn with_script(shape: TableShape, columns: &str) -> TableShape {
+fn with_script(shape: TableDefinition, columns: &str) -> TableDefinition {
     let name = shape.table_name().to_string();
     let table = vec![format!("create table {name} ({columns})"), handover(&name)];
-    TableShape {
+    TableDefinition {
         script: CreateTableScript {
             needs: Vec::new(),
             table,
@@ -58,7 +58,7 @@ fn handover(table: &str) -> String {
 }
 
 /// Returns the definition from which `kv` is created.
-pub(super) fn kv(schema: &str) -> TableShape {
+pub(super) fn kv(schema: &str) -> TableDefinition {
     with_script(
         kv_row::shape(schema),
         "key bytea not null, value bytea not null, expires timestamptz, revision uuid not null",
@@ -66,7 +66,7 @@ pub(super) fn kv(schema: &str) -> TableShape {
 }
 
 /// Returns the definition from which one of the two tables of an audit database is created.
-pub(super) fn audit_table(shape: &TableShape) -> TableShape {
+pub(super) fn audit_table(shape: &TableDefinition) -> TableDefinition {
     with_script(
         shape.clone(),
         if shape.full_name() == audit::EVENTS {
@@ -93,7 +93,7 @@ pub(super) fn version_table(table: &str, version: i32) -> String {
 /// # Errors
 /// Config if an existing object has the name of one of these tables but is something else, or if Teleport's schema is
 /// newer than driftless knows.
-pub(crate) async fn create_tables(session: &WriterSession) -> Result<()> {
+pub(crate) async fn create_tables(session: &DestinationSession) -> Result<()> {
     let schema = &session.schema;
     if is_complete(session).await? {
         return Ok(());
@@ -112,7 +112,7 @@ pub(crate) async fn create_tables(session: &WriterSession) -> Result<()> {
             .batch_execute(&create_table::table(&kv(schema), true)?)
             .await
             .map_err(broken)?;
-        let entry = CheckpointEntry::Replaced.id();
+        let entry = CheckpointMarker::Replaced.id();
         let end = Position::End.to_string();
         client
             .rows(REPLACED, &[&qualified(schema, "kv"), &entry.as_str(), &end])
@@ -132,7 +132,7 @@ pub(crate) async fn create_tables(session: &WriterSession) -> Result<()> {
 ///
 /// # Errors
 /// As [`create_tables`].
-pub(crate) async fn is_complete(session: &WriterSession) -> Result<bool> {
+pub(crate) async fn is_complete(session: &DestinationSession) -> Result<bool> {
     let schema = &session.schema;
     if schema.is_empty() {
         return Err(Error::config(

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{ChangeBatch, ChangeOp, PositionStepping, SourceTable};
+use driftless_core::model::{ChangeBatch, ChangeOp, PositionDerivation, SourceTable};
 use parking_lot::Mutex;
 use tokio_postgres::Row;
 use tokio_postgres::types::Type;
@@ -14,7 +14,7 @@ use super::scan_order::ScanOrder;
 use crate::body::{self, ColumnValue};
 use crate::column_arrays::{BufferPool, ColumnArray, EncodedParameter, RawValue, ValueEncoding};
 use crate::sql_name;
-use crate::table_shape::{ColumnShape, TableShape};
+use crate::table_shape::{ColumnDefinition, TableDefinition};
 
 /// LIMIT: rows of a table's first page, when the length of its rows is still unknown.
 const FIRST_PAGE: usize = 256;
@@ -25,7 +25,7 @@ const PAGE: usize = 50_000;
 #[derive(Debug)]
 pub(crate) struct TableReadPlan {
     pub table: Arc<SourceTable>,
-    pub shape: TableShape,
+    pub shape: TableDefinition,
     pub order: ScanOrder,
     /// The SQL select list for a row's body. It gives each column as text or binary, as the body needs it.
     columns: String,
@@ -38,7 +38,7 @@ pub(crate) struct TableReadPlan {
 
 /// A row's key and body, in buffers that are reused from row to row.
 #[derive(Debug, Default)]
-pub(crate) struct RowBuffers {
+pub(crate) struct ReusableRowBuffers {
     pub key: Vec<u8>,
     pub body: Vec<u8>,
     cursor: Vec<u8>,
@@ -46,13 +46,13 @@ pub(crate) struct RowBuffers {
 
 /// A row's key, and its cursor in a scan.
 #[derive(Debug, Default)]
-pub(crate) struct KeyCursor {
+pub(crate) struct RowKeyWithCursor {
     pub key: Vec<u8>,
     pub cursor: Vec<u8>,
 }
 
 impl TableReadPlan {
-    pub(crate) fn new(shape: TableShape) -> Result<Self> {
+    pub(crate) fn new(shape: TableDefinition) -> Result<Self> {
         if shape.key.is_empty() {
             return Err(Error::config(format!(
                 "cannot read table {:?}: it has no usable key",
@@ -114,7 +114,7 @@ impl TableReadPlan {
         if table.shape.is_empty() {
             return Ok(true);
         }
-        let other = TableShape::of(table)?;
+        let other = TableDefinition::of(table)?;
         Ok(other
             .columns
             .iter()
@@ -173,7 +173,7 @@ impl TableReadPlan {
         })
     }
 
-    fn key_columns(&self) -> impl Iterator<Item = &ColumnShape> {
+    fn key_columns(&self) -> impl Iterator<Item = &ColumnDefinition> {
         self.shape
             .key
             .iter()
@@ -263,7 +263,7 @@ impl TableReadPlan {
                 array.push(ColumnValue::Binary(column))?;
             }
         }
-        let element = |column: &ColumnShape| {
+        let element = |column: &ColumnDefinition| {
             if column.binary {
                 column.base_oid
             } else {
@@ -282,7 +282,7 @@ impl TableReadPlan {
         row: &Row,
         batch: &mut ChangeBatch,
         table: u16,
-        scratch: &mut RowBuffers,
+        scratch: &mut ReusableRowBuffers,
     ) -> Result<()> {
         self.encode(|index| field(row, index), scratch)?;
         if self.shape.flat_key {
@@ -290,7 +290,7 @@ impl TableReadPlan {
             return Ok(());
         }
         debug_assert!(
-            batch.steps == PositionStepping::Cursor,
+            batch.steps == PositionDerivation::Cursor,
             "raw keys do not grow in scan order"
         );
         scratch.cursor.clear();
@@ -307,8 +307,8 @@ impl TableReadPlan {
     pub(crate) fn key_cursor<'f>(
         &self,
         field: impl Fn(usize) -> Option<&'f [u8]>,
-    ) -> Result<KeyCursor> {
-        let mut entry = KeyCursor::default();
+    ) -> Result<RowKeyWithCursor> {
+        let mut entry = RowKeyWithCursor::default();
         self.order.cursor_of_all(&field, &mut entry.cursor)?;
         let count = self.shape.key.len();
         for index in count..2 * count {
@@ -323,7 +323,7 @@ impl TableReadPlan {
     pub(crate) fn encode<'f>(
         &self,
         field: impl Fn(usize) -> Option<&'f [u8]>,
-        scratch: &mut RowBuffers,
+        scratch: &mut ReusableRowBuffers,
     ) -> Result<()> {
         scratch.body.clear();
         body::begin(&mut scratch.body, self.shape.columns.len());
@@ -350,7 +350,7 @@ pub(crate) fn field(row: &Row, column: usize) -> Option<&[u8]> {
 
 /// Returns the SQL that selects a column as text or binary, with a type that the driver knows. The driver would look up
 /// any other type in the catalog, on the same session. That lookup would wait for the unread rows: a deadlock.
-fn select(column: &ColumnShape) -> String {
+fn select(column: &ColumnDefinition) -> String {
     match &column.send {
         _ if !column.binary => column.as_text(),
         Some(send) if Type::from_oid(column.base_oid).is_none() => {
@@ -362,7 +362,7 @@ fn select(column: &ColumnShape) -> String {
 }
 
 /// Returns the type of an array of a column's values.
-fn array_type(column: &ColumnShape) -> Type {
+fn array_type(column: &ColumnDefinition) -> Type {
     if !column.binary {
         return Type::TEXT_ARRAY;
     }

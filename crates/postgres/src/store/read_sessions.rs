@@ -12,7 +12,7 @@ use tokio_postgres::Client;
 
 use crate::connect::PostgresConnector;
 use crate::errors::translate;
-use crate::session::{PooledSession, SessionSettings, SnapshotName, TypedQueries as _};
+use crate::session::{ExportedSnapshotName, PooledSession, SessionSettings, TypedQueries as _};
 
 /// A share of the pool: read-only sessions that all have the same view of the data.
 #[derive(Clone)]
@@ -22,7 +22,7 @@ struct SnapshotSessionsInner {
     endpoint: PostgresConnector,
     /// The exported snapshot that all sessions read in, and the session whose transaction holds it. Without one, each
     /// statement sees the current data.
-    snapshot: Option<(SnapshotName, PooledSession)>,
+    snapshot: Option<(ExportedSnapshotName, PooledSession)>,
     permits: Arc<Semaphore>,
 }
 
@@ -51,7 +51,7 @@ impl SnapshotSessions {
     pub(crate) fn new(
         endpoint: &PostgresConnector,
         count: usize,
-        snapshot: Option<(SnapshotName, PooledSession)>,
+        snapshot: Option<(ExportedSnapshotName, PooledSession)>,
     ) -> Self {
         let permits = Arc::new(Semaphore::new(count));
         Self(Arc::new(SnapshotSessionsInner {

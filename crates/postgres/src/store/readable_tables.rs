@@ -10,9 +10,9 @@ use futures_util::future::OptionFuture;
 use tokio_postgres::Client;
 
 use crate::admin::publication;
-use crate::catalog::{self, CatalogPurpose, FoundTables, TableScope};
+use crate::catalog::{self, CatalogReadPurpose, DiscoveredTables, ReplicatedTableScope};
 use crate::sql_name::TableName;
-use crate::table_shape::TableShape;
+use crate::table_shape::TableDefinition;
 
 /// Returns the tables of `scope` that a store reads. If a stream follows the source, `following` names its publication.
 /// The result then contains only published tables or, if the publication does not exist yet, the tables that could be
@@ -22,20 +22,20 @@ use crate::table_shape::TableShape;
 /// Errors of [`catalog::find`]. In the Teleport layout, also if Teleport's table cannot be replicated.
 pub(super) async fn readable(
     client: &Client,
-    scope: &TableScope,
-    need: CatalogPurpose,
+    scope: &ReplicatedTableScope,
+    need: CatalogReadPurpose,
     following: Option<&str>,
-) -> Result<FoundTables> {
+) -> Result<DiscoveredTables> {
     let need = if following.is_some() {
-        CatalogPurpose::Tail
+        CatalogReadPurpose::Tail
     } else {
         need
     };
     let published = OptionFuture::from(following.map(|name| publication::inspect(client, name)));
     let (published, found) = tokio::join!(published, catalog::find(client, scope, need));
     let mut found = found?;
-    if *scope == TableScope::Teleport {
-        found = FoundTables {
+    if *scope == ReplicatedTableScope::Teleport {
+        found = DiscoveredTables {
             tables: found.all()?,
             refused: Vec::new(),
         };
@@ -43,7 +43,7 @@ pub(super) async fn readable(
     if let Some(state) = published.transpose()?.flatten() {
         // Teleport's table is always included: without it there is nothing to follow.
         found.tables.retain(|shape| {
-            *scope == TableScope::Teleport || state.publishes(&shape.schema, &shape.name)
+            *scope == ReplicatedTableScope::Teleport || state.publishes(&shape.schema, &shape.name)
         });
         for shape in &mut found.tables {
             shape.published = state.fingerprint(&TableName::new(&shape.schema, &shape.name));
@@ -55,7 +55,7 @@ pub(super) async fn readable(
 /// Returns the table's object id. It changes if the table is dropped and created again. See
 /// [`driftless_core::store::TableFingerprint::id`].
 pub(super) fn id(table: &SourceTable) -> Option<String> {
-    TableShape::of(table)
+    TableDefinition::of(table)
         .ok()
         .filter(|shape| shape.oid != 0)
         .map(|shape| shape.oid.to_string())

@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 pub(crate) const MAX_READERS: usize = 8;
 
 /// The kept readers; the most recently used is last.
-pub(crate) struct ReaderCache<T>(Mutex<VecDeque<CachedRangeReader<T>>>);
+pub(crate) struct RangeReaderCache<T>(Mutex<VecDeque<CachedRangeReader<T>>>);
 
 struct CachedRangeReader<T> {
     range: String,
@@ -22,7 +22,7 @@ struct CachedRangeReader<T> {
     reader: T,
 }
 
-impl<T> ReaderCache<T> {
+impl<T> RangeReaderCache<T> {
     pub(crate) fn new() -> Self {
         Self(Mutex::new(VecDeque::new()))
     }
@@ -61,7 +61,7 @@ mod tests {
 
     #[test]
     fn kept_reader_is_used_only_at_its_position() {
-        let cache = ReaderCache::new();
+        let cache = RangeReaderCache::new();
         cache.keep("t/..", Position::at("b"), 1);
         assert_eq!(cache.take("u/..", &Position::at("b")), None);
         assert_eq!(cache.take("t/..", &Position::at("b")), Some(1));
@@ -88,7 +88,7 @@ mod tests {
 
     #[test]
     fn least_recently_used_reader_is_dropped_first() {
-        let cache = ReaderCache::new();
+        let cache = RangeReaderCache::new();
         for range in 0..=MAX_READERS {
             cache.keep(&range.to_string(), Position::at("a"), range);
         }

@@ -13,11 +13,11 @@ use driftless_core::error::{Error, Result};
 
 use super::time_format;
 use crate::sql_name;
-use crate::table_shape::{ColumnShape, TableShape};
+use crate::table_shape::{ColumnDefinition, TableDefinition};
 
 /// How a cursor encodes a column's values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum CursorEncoding {
+enum ScanCursorEncoding {
     /// The binary form of a signed number of this many bytes, with the sign bit flipped.
     Signed(usize),
     /// The unchanged binary form, of this many bytes.
@@ -36,7 +36,7 @@ struct SortKeyColumn {
     /// Index of the column in the table's definition.
     column: usize,
     oid: u32,
-    form: CursorEncoding,
+    form: ScanCursorEncoding,
     /// The expression that SQL sorts by.
     expression: String,
     /// Whether the scan selects the column a second time, because the cursor and the body encode it differently.
@@ -64,36 +64,36 @@ const NAME: u32 = 19;
 const TEXT: u32 = 25;
 const VARCHAR: u32 = 1043;
 
-fn form(column: &ColumnShape) -> CursorEncoding {
+fn form(column: &ColumnDefinition) -> ScanCursorEncoding {
     match column.base_oid {
-        INT2 => CursorEncoding::Signed(2),
-        INT4 | DATE => CursorEncoding::Signed(4),
-        INT8 | TIME | TIMESTAMP | TIMESTAMPTZ => CursorEncoding::Signed(8),
-        OID => CursorEncoding::Fixed(4),
-        BOOL => CursorEncoding::Fixed(1),
-        UUID => CursorEncoding::Fixed(16),
-        BYTEA => CursorEncoding::Bytes,
-        TEXT | VARCHAR | NAME if column.bytewise => CursorEncoding::Text,
-        _ => CursorEncoding::AsText,
+        INT2 => ScanCursorEncoding::Signed(2),
+        INT4 | DATE => ScanCursorEncoding::Signed(4),
+        INT8 | TIME | TIMESTAMP | TIMESTAMPTZ => ScanCursorEncoding::Signed(8),
+        OID => ScanCursorEncoding::Fixed(4),
+        BOOL => ScanCursorEncoding::Fixed(1),
+        UUID => ScanCursorEncoding::Fixed(16),
+        BYTEA => ScanCursorEncoding::Bytes,
+        TEXT | VARCHAR | NAME if column.bytewise => ScanCursorEncoding::Text,
+        _ => ScanCursorEncoding::AsText,
     }
 }
 
 impl ScanOrder {
-    pub(crate) fn of(shape: &TableShape) -> Result<Self> {
+    pub(crate) fn of(shape: &TableDefinition) -> Result<Self> {
         let part = |&index: &usize| {
             let missing = || Error::bug("cannot scan a table: its key names a missing column");
             let column = shape.columns.get(index).ok_or_else(missing)?;
             let form = form(column);
             let expression = match form {
-                CursorEncoding::AsText => {
+                ScanCursorEncoding::AsText => {
                     format!("pg_catalog.convert_to({}, 'UTF8')", column.as_text())
                 }
                 _ => sql_name::quoted(&column.name),
             };
             // The cursor needs binary values. If rows are read as text, only text types have the same bytes in both
             // forms.
-            let extra =
-                form == CursorEncoding::AsText || (!column.binary && form != CursorEncoding::Text);
+            let extra = form == ScanCursorEncoding::AsText
+                || (!column.binary && form != ScanCursorEncoding::Text);
             Ok(SortKeyColumn {
                 column: index,
                 oid: column.base_oid,
@@ -111,7 +111,7 @@ impl ScanOrder {
     pub(crate) fn is_indexed(&self) -> bool {
         self.parts
             .iter()
-            .all(|part| part.form != CursorEncoding::AsText)
+            .all(|part| part.form != ScanCursorEncoding::AsText)
     }
 
     /// Returns the SQL expressions for `order by`, separated by commas. A query can also select these expressions, to
@@ -189,25 +189,29 @@ impl ScanOrder {
             let bytes = field(part)
                 .ok_or_else(|| Error::corrupt("cannot scan a table: a key column is null"))?;
             match part.form {
-                CursorEncoding::Signed(width) | CursorEncoding::Fixed(width)
+                ScanCursorEncoding::Signed(width) | ScanCursorEncoding::Fixed(width)
                     if bytes.len() != width =>
                 {
                     return Err(Error::corrupt(
                         "cannot scan a table: a key column has the wrong length for its type",
                     ));
                 }
-                CursorEncoding::Signed(_) => {
+                ScanCursorEncoding::Signed(_) => {
                     let start = out.len();
                     out.extend_from_slice(bytes);
                     out[start] ^= 0x80;
                 }
-                CursorEncoding::Fixed(_) => out.extend_from_slice(bytes),
-                CursorEncoding::Bytes | CursorEncoding::Text | CursorEncoding::AsText
+                ScanCursorEncoding::Fixed(_) => out.extend_from_slice(bytes),
+                ScanCursorEncoding::Bytes
+                | ScanCursorEncoding::Text
+                | ScanCursorEncoding::AsText
                     if index == last =>
                 {
                     out.extend_from_slice(bytes)
                 }
-                CursorEncoding::Bytes | CursorEncoding::Text | CursorEncoding::AsText => {
+                ScanCursorEncoding::Bytes
+                | ScanCursorEncoding::Text
+                | ScanCursorEncoding::AsText => {
                     for &byte in bytes {
                         out.push(byte);
                         if byte == 0 {
@@ -229,7 +233,7 @@ impl ScanOrder {
         let mut literals = Vec::new();
         for (index, part) in self.parts.iter().enumerate() {
             let (value, tail) = match part.form {
-                CursorEncoding::Signed(width) | CursorEncoding::Fixed(width) => {
+                ScanCursorEncoding::Signed(width) | ScanCursorEncoding::Fixed(width) => {
                     let (value, tail) = rest.split_at_checked(width).ok_or_else(broken)?;
                     (value.to_vec(), tail)
                 }
@@ -271,7 +275,7 @@ impl SortKeyColumn {
     /// Turns a value of a cursor into an SQL literal.
     fn literal(&self, value: &[u8]) -> Option<String> {
         Some(match self.form {
-            CursorEncoding::Signed(width) => {
+            ScanCursorEncoding::Signed(width) => {
                 let mut wide = [0; 8];
                 wide[..width].copy_from_slice(value.get(..width)?);
                 wide[0] ^= 0x80;
@@ -291,7 +295,7 @@ impl SortKeyColumn {
                     _ => format!("'{number}'::pg_catalog.int8"),
                 }
             }
-            CursorEncoding::Fixed(_) => match self.oid {
+            ScanCursorEncoding::Fixed(_) => match self.oid {
                 BOOL => format!(
                     "'{}'::pg_catalog.bool",
                     if value == [0] { 'f' } else { 't' }
@@ -302,10 +306,10 @@ impl SortKeyColumn {
                 ),
                 _ => format!("'{}'::pg_catalog.uuid", hex::encode(value)),
             },
-            CursorEncoding::Bytes | CursorEncoding::AsText => {
+            ScanCursorEncoding::Bytes | ScanCursorEncoding::AsText => {
                 format!("'\\x{}'::pg_catalog.bytea", hex::encode(value))
             }
-            CursorEncoding::Text => {
+            ScanCursorEncoding::Text => {
                 let text = std::str::from_utf8(value)
                     .ok()
                     .filter(|text| !text.contains('\0'))?;
@@ -322,16 +326,16 @@ mod tests {
     use super::*;
 
     fn order(oids: &[u32]) -> ScanOrder {
-        let column = |oid: &u32| ColumnShape {
+        let column = |oid: &u32| ColumnDefinition {
             base_oid: *oid,
             bytewise: true,
             binary: true,
-            ..ColumnShape::default()
+            ..ColumnDefinition::default()
         };
-        ScanOrder::of(&TableShape {
+        ScanOrder::of(&TableDefinition {
             columns: oids.iter().map(column).collect(),
             key: (0..oids.len()).collect(),
-            ..TableShape::default()
+            ..TableDefinition::default()
         })
         .unwrap()
     }

@@ -6,8 +6,8 @@ use driftless_core::error::Result;
 use driftless_core::model::{ChangeBatch, Position, SourceTable};
 use driftless_core::store::ScanRange;
 
-use super::{PgStore, RangeBounds, StoreTableScope, TableReadPlan};
-use crate::catalog::TableScope;
+use super::{PostgresStore, RangeBounds, StoreTableScope, TableReadPlan};
+use crate::catalog::ReplicatedTableScope;
 use crate::raw::sequences::lookup::has_free_sequences;
 use crate::raw::sequences::{self, scan};
 
@@ -19,7 +19,7 @@ pub(super) fn range(table: Arc<SourceTable>) -> ScanRange {
     }
 }
 
-impl PgStore {
+impl PostgresStore {
     /// Returns the virtual table that lists sequences, if this store is a source with sequences. A destination's
     /// sequences are never listed, only looked up by name: extra sequences there do no harm.
     pub(super) async fn sequences(
@@ -47,7 +47,7 @@ impl PgStore {
             .map(|plan| plan.shape.oid)
             .collect();
         let patterns = match &self.view {
-            StoreTableScope::Source(TableScope::Raw(patterns), _) => &patterns[..],
+            StoreTableScope::Source(ReplicatedTableScope::Raw(patterns), _) => &patterns[..],
             _ => &[],
         };
         let lease = self.sessions.take().await?;

@@ -18,9 +18,9 @@ use driftless_core::store::ScanRange;
 use futures_util::TryStreamExt;
 
 use super::range_split::RangeBounds;
-use super::read_plan::{KeyCursor, RowBuffers, TableReadPlan, field};
+use super::read_plan::{ReusableRowBuffers, RowKeyWithCursor, TableReadPlan, field};
 use super::read_sessions::{SnapshotSession, SnapshotSessions};
-use super::{MAX_SKIPPED, PgStore};
+use super::{MAX_SKIPPED, PostgresStore};
 use crate::connect::PostgresConnector;
 use crate::errors::translate;
 use crate::session::TypedQueries as _;
@@ -38,7 +38,7 @@ pub(crate) struct SortedKeyRun {
     /// The session that has the SQL cursor.
     lease: SnapshotSession,
     /// Fetched keys that no page has used yet.
-    entries: Vec<KeyCursor>,
+    entries: Vec<RowKeyWithCursor>,
     /// Whether the SQL cursor is at its end.
     ended: bool,
 }
@@ -102,7 +102,7 @@ impl SortedKeyRun {
     }
 }
 
-impl PgStore {
+impl PostgresStore {
     /// Reads a page from a [`SortedKeyRun`]. If no index has the scan's order, a live store does so for all pages but the first.
     pub(super) async fn page_of_run(
         &self,
@@ -156,7 +156,7 @@ impl PgStore {
     async fn append_rows(
         &self,
         plan: &TableReadPlan,
-        entries: &[KeyCursor],
+        entries: &[RowKeyWithCursor],
         batch: &mut ChangeBatch,
         most: usize,
     ) -> Result<usize> {
@@ -182,7 +182,7 @@ impl PgStore {
         let mut rows = std::pin::pin!(rows);
         let before = batch.len();
         let table = batch.table(&plan.table);
-        let mut scratch = RowBuffers::default();
+        let mut scratch = ReusableRowBuffers::default();
         let mut passed = 0;
         let mut skipped = 0;
         while let Some(row) = rows.try_next().await.map_err(failed)? {

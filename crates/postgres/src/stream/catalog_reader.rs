@@ -10,13 +10,13 @@ use tokio_postgres::Client;
 
 use super::relations::TableDefinitionLookup;
 use crate::admin::{head, publication};
-use crate::catalog::{self, TableScope};
+use crate::catalog::{self, ReplicatedTableScope};
 use crate::connect::PostgresConnector;
 use crate::errors::translate;
 use crate::raw::schema::table_scripts::TableScriptCache;
-use crate::raw::sequences::lookup::{FoundSequences, find_sequences};
+use crate::raw::sequences::lookup::{DiscoveredSequences, find_sequences};
 use crate::session::{SessionSettings, TypedQueries as _};
-use crate::table_shape::TableShape;
+use crate::table_shape::TableDefinition;
 use crate::wire::Lsn;
 
 /// LIMIT: how long to wait until a schema change is visible in the catalog. If driftless is a synchronous standby, the
@@ -27,27 +27,27 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Reads the source's catalog for the stream.
 pub(crate) struct StreamCatalogReader {
-    session: Arc<SharedSession>,
+    session: Arc<ReconnectingSession>,
     /// The unfinished query for a table's definition, with the table's OID. A caller may cancel its call before a
     /// distant server has answered. The next call then continues this query instead of starting a new one.
-    pending: Mutex<Option<(u32, BoxedFuture<'static, Option<TableShape>>)>>,
+    pending: Mutex<Option<(u32, BoxedFuture<'static, Option<TableDefinition>>)>>,
     /// Which tables of the stream to replicate.
-    scope: TableScope,
+    scope: ReplicatedTableScope,
     /// The stream's publication, and whether driftless may alter it.
     publication: (String, bool),
     binary: bool,
     /// The tables as they were when the stream was opened.
-    tables: Vec<TableShape>,
+    tables: Vec<TableDefinition>,
     scripts: Option<Arc<TableScriptCache>>,
 }
 
 /// One session, opened again when it is lost.
-struct SharedSession {
+struct ReconnectingSession {
     endpoint: PostgresConnector,
     client: Mutex<Option<Client>>,
 }
 
-impl SharedSession {
+impl ReconnectingSession {
     /// Returns the session, and opens a new one if the old one is gone.
     async fn get(&self) -> Result<MappedMutexGuard<'_, Client>> {
         let mut held = self.client.lock().await;
@@ -66,13 +66,13 @@ impl StreamCatalogReader {
     pub(crate) fn new(
         endpoint: PostgresConnector,
         client: Client,
-        scope: TableScope,
+        scope: ReplicatedTableScope,
         publication: (String, bool),
         binary: bool,
-        tables: Vec<TableShape>,
+        tables: Vec<TableDefinition>,
         scripts: Option<Arc<TableScriptCache>>,
     ) -> Self {
-        let session = Arc::new(SharedSession {
+        let session = Arc::new(ReconnectingSession {
             endpoint,
             client: Mutex::new(Some(client)),
         });
@@ -88,11 +88,11 @@ impl StreamCatalogReader {
     }
 
     /// Reads the table `oid` as it is now. The future can be kept and polled again later.
-    fn read(&self, oid: u32) -> BoxedFuture<'static, Option<TableShape>> {
+    fn read(&self, oid: u32) -> BoxedFuture<'static, Option<TableDefinition>> {
         let session = Arc::clone(&self.session);
         let binary = self.binary;
         let scripts = self.scripts.clone();
-        let flat_key = self.scope == TableScope::Teleport;
+        let flat_key = self.scope == ReplicatedTableScope::Teleport;
         Box::pin(async move {
             let client = session.get().await?;
             wait_for_schema_change(&client, oid).await?;
@@ -127,7 +127,7 @@ async fn wait_for_schema_change(client: &Client, oid: u32) -> Result<()> {
 }
 
 impl TableDefinitionLookup for StreamCatalogReader {
-    fn shape(&self, oid: u32) -> BoxedFuture<'_, Option<TableShape>> {
+    fn shape(&self, oid: u32) -> BoxedFuture<'_, Option<TableDefinition>> {
         Box::pin(async move {
             let mut pending = self.pending.lock().await;
             if pending.as_ref().is_some_and(|(other, _)| *other != oid) {
@@ -140,7 +140,7 @@ impl TableDefinitionLookup for StreamCatalogReader {
         })
     }
 
-    fn shape_at_open(&self, oid: u32) -> Option<&TableShape> {
+    fn shape_at_open(&self, oid: u32) -> Option<&TableDefinition> {
         self.tables.iter().find(|shape| shape.oid == oid)
     }
 
@@ -162,20 +162,20 @@ impl TableDefinitionLookup for StreamCatalogReader {
         })
     }
 
-    fn sequences(&self) -> BoxedFuture<'_, (Lsn, FoundSequences)> {
+    fn sequences(&self) -> BoxedFuture<'_, (Lsn, DiscoveredSequences)> {
         Box::pin(async move {
             let client = self.session.get().await?;
             let tables: Vec<u32> = self.tables.iter().map(|shape| shape.oid).collect();
             let at = head::flushed(&client).await?;
             let patterns = match &self.scope {
-                TableScope::Teleport => &[][..],
-                TableScope::Raw(patterns) => patterns,
+                ReplicatedTableScope::Teleport => &[][..],
+                ReplicatedTableScope::Raw(patterns) => patterns,
             };
             Ok((at, find_sequences(&client, &tables, patterns).await?))
         })
     }
 
-    fn take_redefined(&self) -> Vec<TableShape> {
+    fn take_redefined(&self) -> Vec<TableDefinition> {
         self.scripts
             .as_ref()
             .map(|scripts| scripts.take_redefined())
@@ -184,7 +184,7 @@ impl TableDefinitionLookup for StreamCatalogReader {
 
     fn is_replicated(&self, schema: &str, name: &str) -> bool {
         // `tables` also has tables that match no pattern: Teleport's, and those that inherit from a matching table.
-        matches!(&self.scope, TableScope::Raw(patterns) if catalog::covers(patterns, schema, name))
+        matches!(&self.scope, ReplicatedTableScope::Raw(patterns) if catalog::covers(patterns, schema, name))
             || self
                 .tables
                 .iter()

@@ -11,13 +11,13 @@ use std::sync::Arc;
 
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{
-    ChangeBatch, ChangeOp, PartitionId, Position, PositionStepping, SourceTable, UnixMicros,
+    ChangeBatch, ChangeOp, PartitionId, Position, PositionDerivation, SourceTable, UnixMicros,
 };
 
 use super::relations::{FollowedTable, RelationCache};
 use crate::body::{self, ColumnValue, ColumnValueIter};
 use crate::raw::sequences;
-use crate::raw::sequences::follow::{SequenceReading, SinkSequences, integer};
+use crate::raw::sequences::follow::{DestinationSequenceTargets, SequenceReading, integer};
 use crate::wire::Lsn;
 use crate::wire::pgoutput::{OldTuple, PgoutputMessage, TupleData};
 
@@ -34,7 +34,7 @@ pub(super) struct ChangeAssembler {
     /// them again. Therefore the assembler sets no mark until the transaction ends.
     resumes_mid_transaction: bool,
     /// New values of sequences. They go into the batch before the next mark, as rows of `sequence_table`.
-    sequences: SinkSequences,
+    sequences: DestinationSequenceTargets,
     sequence_table: Arc<SourceTable>,
     key: Vec<u8>,
     old_key: Vec<u8>,
@@ -52,7 +52,7 @@ impl ChangeAssembler {
             ordinal: 0,
             open: None,
             resumes_mid_transaction: from.ordinal() > 0,
-            sequences: SinkSequences::default(),
+            sequences: DestinationSequenceTargets::default(),
             sequence_table: sequences::table(),
             key: Vec::new(),
             old_key: Vec::new(),
@@ -72,7 +72,7 @@ impl ChangeAssembler {
         } else {
             self.last_point.clone()
         };
-        batch.begin(&self.partition, base, PositionStepping::Ordinal);
+        batch.begin(&self.partition, base, PositionDerivation::Ordinal);
     }
 
     /// Begins a transaction that was committed at `at`.

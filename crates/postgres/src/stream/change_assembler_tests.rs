@@ -3,24 +3,24 @@
 use super::*;
 use crate::kv_row;
 use crate::stream::relations::FollowedTable;
-use crate::table_shape::{ColumnShape, TableShape};
+use crate::table_shape::{ColumnDefinition, TableDefinition};
 use crate::wire::pgoutput;
 
 /// Oid of the table that the tests write to: key `a`, values `b` and `c`.
 const TABLE: u32 = 7;
 
 fn relations() -> RelationCache {
-    let column = |name: &str| ColumnShape {
+    let column = |name: &str| ColumnDefinition {
         name: name.into(),
-        ..ColumnShape::default()
+        ..ColumnDefinition::default()
     };
-    let shape = TableShape {
+    let shape = TableDefinition {
         schema: "public".into(),
         name: "t".into(),
         columns: vec![column("a"), column("b"), column("c")],
         key: vec![0],
         flat_key: true,
-        ..TableShape::default()
+        ..TableDefinition::default()
     };
     let mut relations = RelationCache::default();
     relations.insert(TABLE, Some(FollowedTable::new(shape, None)));

@@ -11,16 +11,16 @@ use driftless_core::model::{
 };
 use driftless_core::source::{BoxedFuture, ChangeStream as _};
 
-use super::receiver_link::{DisconnectReason, ReplicationLink};
+use super::receiver_link::{DisconnectReason, WalReceiverChannel};
 use super::relations::TableDefinitionLookup;
-use super::tail::PostgresTail;
+use super::tail::PostgresChangeStream;
 use crate::catalog;
-use crate::columns::PgColumns;
+use crate::columns::PostgresColumnReader;
 use crate::convert::PostgresItemCodec;
 use crate::kv_row;
-use crate::raw::sequences::lookup::FoundSequences;
-use crate::table_shape::{ColumnShape, TableShape};
-use crate::wire::frames::{self, ErrorResponseFields, ServerFrame};
+use crate::raw::sequences::lookup::DiscoveredSequences;
+use crate::table_shape::{ColumnDefinition, TableDefinition};
+use crate::wire::frames::{self, ErrorResponseFields, ReplicationServerMessage};
 use crate::wire::{Lsn, test_decoding};
 
 /// Stands before each message of the output plugin. The harness replaces it by the header of a frame.
@@ -31,14 +31,16 @@ const END: &str = "the input has ended";
 const BATCH_BYTES: usize = 512;
 
 /// The tables by their oid modulo 4: Teleport's `kv` in binary and in text form, and a raw table in both.
-static TABLES: LazyLock<[TableShape; 4]> = LazyLock::new(|| {
-    let raw = TableShape {
+static TABLES: LazyLock<[TableDefinition; 4]> = LazyLock::new(|| {
+    let raw = TableDefinition {
         schema: "public".into(),
         name: "raw".into(),
         // The stream may add columns of any type.
-        columns: vec![ColumnShape::built_in(1, "id", 23, "integer", "int4out")],
+        columns: vec![ColumnDefinition::built_in(
+            1, "id", 23, "integer", "int4out",
+        )],
         key: vec![0],
-        ..TableShape::default()
+        ..TableDefinition::default()
     };
     let kv = kv_row::shape("public");
     let forms = [(&kv, true), (&kv, false), (&raw, true), (&raw, false)];
@@ -61,11 +63,11 @@ pub fn pgoutput(input: &[u8]) -> Result<()> {
     if let Ok(line) = str::from_utf8(input) {
         drop(test_decoding::parse(line));
     }
-    if let Ok(Some((ServerFrame::Error(body), _))) = frames::next(input) {
+    if let Ok(Some((ReplicationServerMessage::Error(body), _))) = frames::next(input) {
         ErrorResponseFields::parse(body);
     }
 
-    let link = Arc::new(ReplicationLink::default());
+    let link = Arc::new(WalReceiverChannel::default());
     let frames = framed(input);
     let length = frames.len();
     link.finish(
@@ -73,7 +75,7 @@ pub fn pgoutput(input: &[u8]) -> Result<()> {
         length,
         DisconnectReason::Failed(Error::transient(END)),
     );
-    let mut tail = PostgresTail::new(
+    let mut tail = PostgresChangeStream::new(
         link,
         PartitionId::new("fuzz"),
         &Checkpoint::default(),
@@ -120,7 +122,7 @@ fn framed(input: &[u8]) -> Vec<u8> {
 
 fn read_rows(batch: &ChangeBatch) -> Result<()> {
     let items = PostgresItemCodec::new()?;
-    let columns = PgColumns::default();
+    let columns = PostgresColumnReader::default();
 
     for row in batch.rows().filter(|row| row.op == ChangeOp::Put) {
         if row.table.name.is_empty() {
@@ -141,7 +143,7 @@ fn read_rows(batch: &ChangeBatch) -> Result<()> {
 
 /// Returns `table` as a real catalog describes it. That also knows the form of the columns that the stream has added.
 fn as_in_catalog(table: &SourceTable) -> Result<Arc<SourceTable>> {
-    let mut shape = Arc::unwrap_or_clone(TableShape::of(table)?);
+    let mut shape = Arc::unwrap_or_clone(TableDefinition::of(table)?);
     for column in &mut shape.columns {
         column.binary = shape.binary;
     }
@@ -152,11 +154,11 @@ fn as_in_catalog(table: &SourceTable) -> Result<Arc<SourceTable>> {
 struct FixedCatalog;
 
 impl TableDefinitionLookup for FixedCatalog {
-    fn shape(&self, oid: u32) -> BoxedFuture<'_, Option<TableShape>> {
+    fn shape(&self, oid: u32) -> BoxedFuture<'_, Option<TableDefinition>> {
         Box::pin(async move { Ok(self.shape_at_open(oid).cloned()) })
     }
 
-    fn shape_at_open(&self, oid: u32) -> Option<&TableShape> {
+    fn shape_at_open(&self, oid: u32) -> Option<&TableDefinition> {
         (oid != 0).then(|| &TABLES[oid as usize % TABLES.len()])
     }
 
@@ -168,7 +170,7 @@ impl TableDefinitionLookup for FixedCatalog {
         Box::pin(async move { Ok(format!("type {oid}")) })
     }
 
-    fn sequences(&self) -> BoxedFuture<'_, (Lsn, FoundSequences)> {
+    fn sequences(&self) -> BoxedFuture<'_, (Lsn, DiscoveredSequences)> {
         Box::pin(async { Ok(Default::default()) })
     }
 

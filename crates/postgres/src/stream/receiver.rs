@@ -12,8 +12,8 @@ use driftless_core::error::{Error, ErrorKind, Result};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::Instant;
 
-use super::receiver_link::{CHUNK, DisconnectReason, ReplicationLink};
-use crate::wire::frames::{self, ErrorResponseFields, ServerFrame};
+use super::receiver_link::{CHUNK, DisconnectReason, WalReceiverChannel};
+use crate::wire::frames::{self, ErrorResponseFields, ReplicationServerMessage};
 use crate::wire::{Lsn, pgoutput};
 
 /// A socket, with or without TLS.
@@ -115,7 +115,7 @@ pub(crate) async fn start<T: ReplicationSocket>(
     io: T,
     residual: &[u8],
     plan: ReplicationParameters,
-) -> Result<Arc<ReplicationLink>> {
+) -> Result<Arc<WalReceiverChannel>> {
     let attempt = format!(
         "start replication from slot {:?} at {}",
         plan.slot, plan.start
@@ -133,7 +133,7 @@ pub(crate) async fn start<T: ReplicationSocket>(
 struct WalReceiver<T> {
     io: T,
     plan: ReplicationParameters,
-    link: Arc<ReplicationLink>,
+    link: Arc<WalReceiverChannel>,
     buf: Vec<u8>,
     /// The length of the complete frames in `buf`.
     whole: usize,
@@ -178,8 +178,8 @@ impl<T: ReplicationSocket> WalReceiver<T> {
         loop {
             while let Some((frame, length)) = frames::next(&self.buf)? {
                 let began = match frame {
-                    ServerFrame::Began => true,
-                    ServerFrame::Error(body) => {
+                    ReplicationServerMessage::Began => true,
+                    ReplicationServerMessage::Error(body) => {
                         return Err(refused(&ErrorResponseFields::parse(body)));
                     }
                     _ => false,
@@ -286,12 +286,14 @@ impl<T: ReplicationSocket> WalReceiver<T> {
                 break;
             };
             match frame {
-                ServerFrame::Data { start, .. } => self.received = self.received.max(start),
-                ServerFrame::Keepalive { end, reply } => {
+                ReplicationServerMessage::Data { start, .. } => {
+                    self.received = self.received.max(start)
+                }
+                ReplicationServerMessage::Keepalive { end, reply } => {
                     self.received = self.received.max(end);
                     self.reply_requested |= reply;
                 }
-                ServerFrame::Error(body) => {
+                ReplicationServerMessage::Error(body) => {
                     let error = ErrorResponseFields::parse(body);
                     if self.plan.streaming && error.code == "XX000" {
                         self.link.set_decode_failed();
@@ -300,12 +302,12 @@ impl<T: ReplicationSocket> WalReceiver<T> {
                         refused(&error).during("read the PostgreSQL stream"),
                     ));
                 }
-                ServerFrame::Done | ServerFrame::Other(b'C' | b'Z') => {
+                ReplicationServerMessage::Done | ReplicationServerMessage::Other(b'C' | b'Z') => {
                     return Err(DisconnectReason::Failed(interrupted(
                         "the server has ended it and is probably shutting down",
                     )));
                 }
-                ServerFrame::Began | ServerFrame::Other(_) => {}
+                ReplicationServerMessage::Began | ReplicationServerMessage::Other(_) => {}
             }
             self.whole += length;
         }

@@ -30,7 +30,7 @@ pub(crate) enum DisconnectReason {
 }
 
 #[derive(Default)]
-struct LinkState {
+struct WalReceiverChannelState {
     full: VecDeque<Vec<u8>>,
     waiting: usize,
     spare: Vec<Vec<u8>>,
@@ -40,7 +40,7 @@ struct LinkState {
     ended: bool,
     close_requested: bool,
     closed: bool,
-    /// Whether the server could not decode an open transaction, see [`ReplicationLink::set_decode_failed`].
+    /// Whether the server could not decode an open transaction, see [`WalReceiverChannel::set_decode_failed`].
     decode_failed: bool,
     /// Why the [watch](super::slot_monitor) ended the stream.
     abort_reason: Option<Error>,
@@ -54,16 +54,16 @@ struct LinkState {
 
 /// The state of one connection, which the receiver and the tail share.
 #[derive(Default)]
-pub(crate) struct ReplicationLink {
-    state: Mutex<LinkState>,
+pub(crate) struct WalReceiverChannel {
+    state: Mutex<WalReceiverChannelState>,
     for_tail: Notify,
     for_receiver: Notify,
     for_closed: Notify,
     for_aborted: Notify,
 }
 
-impl ReplicationLink {
-    fn state(&self) -> MutexGuard<'_, LinkState> {
+impl WalReceiverChannel {
+    fn state(&self) -> MutexGuard<'_, WalReceiverChannelState> {
         self.state.lock()
     }
 
@@ -112,7 +112,7 @@ impl ReplicationLink {
         self.for_receiver.notified().await;
     }
 
-    /// Whether the receiver must close the connection, because the tail was dropped or [`ReplicationLink::abort`] was called.
+    /// Whether the receiver must close the connection, because the tail was dropped or [`WalReceiverChannel::abort`] was called.
     pub(crate) fn close_requested(&self) -> bool {
         self.state().close_requested
     }
@@ -133,7 +133,7 @@ impl ReplicationLink {
         self.state().released
     }
 
-    /// Whether the tail has yet to reach a position that was passed to [`ReplicationLink::hurry_to`].
+    /// Whether the tail has yet to reach a position that was passed to [`WalReceiverChannel::hurry_to`].
     pub(crate) fn is_awaited(&self) -> bool {
         let state = self.state();
         state.awaited > state.reached
@@ -176,13 +176,13 @@ impl ReplicationLink {
         frames.map(Ok)
     }
 
-    /// Whether [`ReplicationLink::take`] will soon return something: frames, or the end of the stream.
+    /// Whether [`WalReceiverChannel::take`] will soon return something: frames, or the end of the stream.
     pub(crate) fn has_more(&self) -> bool {
         let state = self.state();
         !state.full.is_empty() || state.receiver_has_frames || state.ended
     }
 
-    /// Waits until [`ReplicationLink::take`] may return something new.
+    /// Waits until [`WalReceiverChannel::take`] may return something new.
     pub(crate) async fn tail_woken(&self) {
         self.for_tail.notified().await;
     }
@@ -243,7 +243,7 @@ impl ReplicationLink {
         self.for_aborted.notify_waiters();
     }
 
-    /// Waits until [`ReplicationLink::abort`] ends the stream. Returns the reason.
+    /// Waits until [`WalReceiverChannel::abort`] ends the stream. Returns the reason.
     pub(crate) async fn aborted(&self) -> Error {
         loop {
             let mut notified = std::pin::pin!(self.for_aborted.notified());
@@ -255,7 +255,7 @@ impl ReplicationLink {
         }
     }
 
-    /// Whether the server could not decode an open transaction, see [`ReplicationLink::set_decode_failed`].
+    /// Whether the server could not decode an open transaction, see [`WalReceiverChannel::set_decode_failed`].
     pub(crate) fn decode_failed(&self) -> bool {
         self.state().decode_failed
     }
@@ -281,7 +281,7 @@ mod tests {
 
     #[test]
     fn frames_are_handed_over_only_on_request() {
-        let link = ReplicationLink::default();
+        let link = WalReceiverChannel::default();
         let mut buf = b"wholepart".to_vec();
         assert!(
             !link.offer(&mut buf, 5, false),
@@ -297,7 +297,7 @@ mod tests {
 
     #[test]
     fn receiver_stops_at_a_limit_but_passes_one_large_frame() {
-        let link = ReplicationLink::default();
+        let link = WalReceiverChannel::default();
         let mut buf = vec![0; 3 * WAITING];
         assert!(link.offer(&mut buf, 3 * WAITING, true));
         let mut buf = vec![0; 1];
@@ -311,7 +311,7 @@ mod tests {
 
     #[test]
     fn last_frames_are_delivered_before_the_end() {
-        let link = ReplicationLink::default();
+        let link = WalReceiverChannel::default();
         link.finish(
             b"lastpart".to_vec(),
             4,

@@ -103,7 +103,7 @@ fn a_lost_slot_is_a_gap_and_a_busy_one_is_not() {
 }
 
 /// Starts a stream. Returns the server's end of the connection, and the link.
-async fn begun(timeout: Duration) -> (DuplexStream, Arc<ReplicationLink>) {
+async fn begun(timeout: Duration) -> (DuplexStream, Arc<WalReceiverChannel>) {
     let (ours, mut server) = tokio::io::duplex(1 << 20);
     server.write_all(b"W\0\0\0\x07\0\0\0").await.unwrap();
     let link = start(
@@ -147,7 +147,7 @@ fn data(start: u64, bytes: &[u8]) -> Vec<u8> {
     frame(&[&b"w"[..], &start.to_be_bytes(), &[0; 16], bytes].concat())
 }
 
-async fn end(link: &ReplicationLink) -> DisconnectReason {
+async fn end(link: &WalReceiverChannel) -> DisconnectReason {
     loop {
         match link.take() {
             Some(Err(end)) => return end,

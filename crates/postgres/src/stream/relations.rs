@@ -19,8 +19,8 @@ use hashbrown::HashMap;
 
 use crate::kv_row::KvColumnIndexes;
 use crate::raw::sequences::follow::{self, SerialColumn};
-use crate::raw::sequences::lookup::FoundSequences;
-use crate::table_shape::{ColumnShape, TableShape};
+use crate::raw::sequences::lookup::DiscoveredSequences;
+use crate::table_shape::{ColumnDefinition, TableDefinition};
 use crate::wire::Lsn;
 use crate::wire::pgoutput::{RelationColumn, RelationMessage, TupleData};
 use crate::{catalog, sql_name};
@@ -29,9 +29,9 @@ use crate::{catalog, sql_name};
 pub(crate) trait TableDefinitionLookup: Send + Sync {
     /// Returns a table as it is now; `None` if it no longer exists. A caller may drop the future: the next call for
     /// this table continues the same query.
-    fn shape(&self, oid: u32) -> BoxedFuture<'_, Option<TableShape>>;
+    fn shape(&self, oid: u32) -> BoxedFuture<'_, Option<TableDefinition>>;
     /// Returns the table as it was when the stream was opened, if it existed then.
-    fn shape_at_open(&self, oid: u32) -> Option<&TableShape>;
+    fn shape_at_open(&self, oid: u32) -> Option<&TableDefinition>;
     /// Takes the table `oid`, which has lost its key, out of the publication.
     ///
     /// # Errors
@@ -41,9 +41,9 @@ pub(crate) trait TableDefinitionLookup: Send + Sync {
     /// Returns a type's name as `format_type` prints it.
     fn type_name(&self, oid: u32, typmod: i32) -> BoxedFuture<'_, String>;
     /// Reads the current values of the replicated sequences. The `Lsn` is where the log ended just before that read.
-    fn sequences(&self) -> BoxedFuture<'_, (Lsn, FoundSequences)>;
+    fn sequences(&self) -> BoxedFuture<'_, (Lsn, DiscoveredSequences)>;
     /// Returns the tables whose recorded definition has changed since the last call.
-    fn take_redefined(&self) -> Vec<TableShape> {
+    fn take_redefined(&self) -> Vec<TableDefinition> {
         Vec::new()
     }
     /// Whether the table is replicated. A publication that driftless did not create may have more tables.
@@ -53,14 +53,14 @@ pub(crate) trait TableDefinitionLookup: Send + Sync {
 /// A table whose changes are followed.
 pub(super) struct FollowedTable {
     pub(super) table: Arc<SourceTable>,
-    pub(super) shape: TableShape,
+    pub(super) shape: TableDefinition,
     /// Converts rows of Teleport's `kv` to binary, if they come as text (servers before version 14).
     pub(super) text: Option<KvColumnIndexes>,
     pub(super) serials: Vec<SerialColumn>,
 }
 
 impl FollowedTable {
-    pub(super) fn new(shape: TableShape, text: Option<KvColumnIndexes>) -> Self {
+    pub(super) fn new(shape: TableDefinition, text: Option<KvColumnIndexes>) -> Self {
         Self {
             table: shape.table(),
             serials: follow::serials(&shape),
@@ -130,11 +130,11 @@ impl RelationCache {
 
     /// Gives the next rows of a table the script, indexes and labels that it has `now`. The stream reports none of them,
     /// and a restore creates the table as its last row describes it.
-    pub(super) fn redefine(&mut self, now: TableShape) {
+    pub(super) fn redefine(&mut self, now: TableDefinition) {
         let Some(Some(FollowedTable { table, shape, .. })) = self.known.get_mut(&now.oid) else {
             return;
         };
-        let form = |shape: &TableShape| {
+        let form = |shape: &TableDefinition| {
             let columns = shape
                 .columns
                 .iter()
@@ -147,7 +147,7 @@ impl RelationCache {
         };
         // Otherwise the stream has yet to reach a migration.
         if form(shape) == form(&now) {
-            let TableShape {
+            let TableDefinition {
                 script,
                 constraints,
                 indexes,
@@ -156,7 +156,7 @@ impl RelationCache {
                 identity_index,
                 ..
             } = now;
-            *shape = TableShape {
+            *shape = TableDefinition {
                 script,
                 constraints,
                 indexes,
@@ -320,7 +320,7 @@ fn altered(what: &str) -> Error {
 }
 
 /// Fails if the table has changed in any other way than by new columns.
-fn refuse_altered(before: &TableShape, relation: &RelationMessage<'_>) -> Result<()> {
+fn refuse_altered(before: &TableDefinition, relation: &RelationMessage<'_>) -> Result<()> {
     // New columns come last, or anywhere if the publication has a column list. The older columns keep their order.
     let mut rest = relation.columns();
     for column in &before.columns {
@@ -355,7 +355,7 @@ fn has_replica_identity(relation: &RelationMessage<'_>) -> bool {
 }
 
 /// Whether the replica identity is FULL, or consists of exactly the key columns of `shape`.
-fn is_keyed_by(shape: &TableShape, relation: &RelationMessage<'_>) -> bool {
+fn is_keyed_by(shape: &TableDefinition, relation: &RelationMessage<'_>) -> bool {
     let ours = key(shape);
     let logged = || relation.columns().filter(|column| column.key);
     relation.identity == b'f'
@@ -363,7 +363,7 @@ fn is_keyed_by(shape: &TableShape, relation: &RelationMessage<'_>) -> bool {
 }
 
 /// Returns the names of the columns of a table's key.
-fn key(shape: &TableShape) -> Vec<&str> {
+fn key(shape: &TableDefinition) -> Vec<&str> {
     shape
         .key
         .iter()
@@ -382,11 +382,11 @@ fn key_changed(now: &[&str]) -> Error {
 /// Returns the definition of `column` at the stream's current position.
 async fn definition(
     column: RelationColumn<'_>,
-    now: &TableShape,
+    now: &TableDefinition,
     before: Option<&FollowedTable>,
     definitions: &dyn TableDefinitionLookup,
-) -> Result<ColumnShape> {
-    let same = |known: &&ColumnShape| {
+) -> Result<ColumnDefinition> {
+    let same = |known: &&ColumnDefinition| {
         known.name == column.name
             && (known.type_oid, known.typmod) == (column.type_oid, column.typmod)
     };
@@ -399,7 +399,7 @@ async fn definition(
         return Ok(known.clone());
     }
     // The source has already dropped or altered this column. The stream will stop when it reaches that change.
-    Ok(ColumnShape {
+    Ok(ColumnDefinition {
         name: column.name.to_owned(),
         type_oid: column.type_oid,
         typmod: column.typmod,
@@ -407,16 +407,16 @@ async fn definition(
             .type_name(column.type_oid, column.typmod)
             .await?,
         base_oid: column.type_oid,
-        ..ColumnShape::default()
+        ..ColumnDefinition::default()
     })
 }
 
 /// Returns the table's definition at the stream's current position: the catalog's definition, but with `columns`.
 fn with_columns(
-    mut now: TableShape,
-    columns: Vec<ColumnShape>,
+    mut now: TableDefinition,
+    columns: Vec<ColumnDefinition>,
     relation: &RelationMessage<'_>,
-) -> Result<TableShape> {
+) -> Result<TableDefinition> {
     let index_of = |name: &&str| columns.iter().position(|column| column.name == *name);
     let indexes = key(&now)
         .iter()

@@ -4,13 +4,13 @@ use super::*;
 use crate::wire::pgoutput::{self, PgoutputMessage};
 
 /// A catalog with the table as it is now, if it exists, and as it was when the stream was opened.
-struct Catalog(Option<TableShape>, Option<TableShape>);
+struct Catalog(Option<TableDefinition>, Option<TableDefinition>);
 
 impl TableDefinitionLookup for Catalog {
-    fn shape(&self, _: u32) -> BoxedFuture<'_, Option<TableShape>> {
+    fn shape(&self, _: u32) -> BoxedFuture<'_, Option<TableDefinition>> {
         Box::pin(async { Ok(self.0.clone()) })
     }
-    fn shape_at_open(&self, _: u32) -> Option<&TableShape> {
+    fn shape_at_open(&self, _: u32) -> Option<&TableDefinition> {
         self.1.as_ref()
     }
     fn withdraw(&self, _: u32) -> BoxedFuture<'_, ()> {
@@ -19,7 +19,7 @@ impl TableDefinitionLookup for Catalog {
     fn type_name(&self, oid: u32, _: i32) -> BoxedFuture<'_, String> {
         Box::pin(async move { Ok(format!("type {oid}")) })
     }
-    fn sequences(&self) -> BoxedFuture<'_, (Lsn, FoundSequences)> {
+    fn sequences(&self) -> BoxedFuture<'_, (Lsn, DiscoveredSequences)> {
         Box::pin(async { Ok(Default::default()) })
     }
     fn is_replicated(&self, schema: &str, _: &str) -> bool {
@@ -40,24 +40,24 @@ fn columns(text: &str) -> impl Iterator<Item = (bool, &str, u32)> {
 }
 
 fn catalog(text: &str) -> Catalog {
-    let column = |(_, name, type_oid): (bool, &str, u32)| ColumnShape {
+    let column = |(_, name, type_oid): (bool, &str, u32)| ColumnDefinition {
         name: name.into(),
         type_oid,
         typmod: -1,
         type_name: "from the catalog".into(),
-        ..ColumnShape::default()
+        ..ColumnDefinition::default()
     };
     let key = columns(text)
         .enumerate()
         .filter(|(_, (key, _, _))| *key)
         .map(|(index, _)| index)
         .collect();
-    let shape = TableShape {
+    let shape = TableDefinition {
         schema: "public".into(),
         name: "t".into(),
         columns: columns(text).map(column).collect(),
         key,
-        ..TableShape::default()
+        ..TableDefinition::default()
     };
     Catalog(Some(shape), None)
 }
@@ -124,7 +124,7 @@ async fn added_column_creates_a_new_table_of_the_same_name() {
         (first.name.as_str(), second.table.name.as_str()),
         ("public.t", "public.t")
     );
-    assert_eq!(TableShape::of(&second.table).unwrap().columns.len(), 3);
+    assert_eq!(TableDefinition::of(&second.table).unwrap().columns.len(), 3);
 }
 
 #[tokio::test]
@@ -225,7 +225,7 @@ async fn renaming_a_followed_table_is_a_gap() {
     let older = relation("public", "older", b'd', "*a:1");
     let newer = relation("public", "u", b'd', "*a:1");
     let Catalog(t, _) = catalog("*a:1");
-    let u = t.clone().map(|shape| TableShape {
+    let u = t.clone().map(|shape| TableDefinition {
         name: "u".into(),
         ..shape
     });

@@ -29,11 +29,11 @@ use tokio::task::JoinHandle;
 use tokio_postgres::Client;
 use tokio_postgres::error::SqlState;
 
-use super::receiver_link::ReplicationLink;
+use super::receiver_link::WalReceiverChannel;
 use super::table_changes::{self, CatalogDifferences, TableStates};
-use crate::admin::slot::{self, SlotState, WalRetentionLevel};
+use crate::admin::slot::{self, ReplicationSlotState, WalRetentionLevel};
 use crate::admin::{publication, snapshot_position};
-use crate::catalog::{self, CatalogPurpose, FoundTables, TableScope};
+use crate::catalog::{self, CatalogReadPurpose, DiscoveredTables, ReplicatedTableScope};
 use crate::connect::PostgresConnector;
 use crate::options::PostgresOptions;
 use crate::session::SessionSettings;
@@ -79,15 +79,15 @@ impl SlotCheckAction {
 }
 
 /// The state of the slot at the last check.
-struct LastCheck {
+struct LastSlotCheck {
     retention: WalRetentionLevel,
     confirmed: Option<Lsn>,
 }
 
-impl LastCheck {
+impl LastSlotCheck {
     /// Whether the slot may exceed `limit` while driftless writes the changes to a local journal. The slot must hold
     /// less than twice `limit`. If the slot was already full at the last check, it must also have advanced since.
-    fn doubles_limit(&self, state: &SlotState, limit: u64) -> bool {
+    fn doubles_limit(&self, state: &ReplicationSlotState, limit: u64) -> bool {
         let begins = self.retention != WalRetentionLevel::Full || state.confirmed > self.confirmed;
         begins
             && state
@@ -97,16 +97,16 @@ impl LastCheck {
 }
 
 pub(crate) struct SlotMonitor {
-    shared: Arc<SlotWatchState>,
+    shared: Arc<SlotMonitorState>,
     task: Mutex<Option<JoinHandle<()>>>,
 }
 
-struct SlotWatchState {
+struct SlotMonitorState {
     options: PostgresOptions,
-    scope: TableScope,
+    scope: ReplicatedTableScope,
     feed: PostgresConnector,
     /// The connection of the last tail.
-    link: Mutex<Option<Arc<ReplicationLink>>>,
+    link: Mutex<Option<Arc<WalReceiverChannel>>>,
     /// The tables of the last pin.
     known: tokio::sync::Mutex<Option<TableStates>>,
     /// The tables that the last tail leaves out.
@@ -125,11 +125,11 @@ impl SlotMonitor {
     /// Creates a watch that has not started.
     pub(crate) fn new(
         options: &PostgresOptions,
-        scope: TableScope,
+        scope: ReplicatedTableScope,
         feed: PostgresConnector,
     ) -> Self {
         let (link, known, stale, unfollowed, awaited, problem, is_half_full) = Default::default();
-        let shared = SlotWatchState {
+        let shared = SlotMonitorState {
             options: options.clone(),
             scope,
             feed,
@@ -155,12 +155,12 @@ impl SlotMonitor {
         }
     }
 
-    pub(crate) fn link(&self) -> Option<Arc<ReplicationLink>> {
+    pub(crate) fn link(&self) -> Option<Arc<WalReceiverChannel>> {
         self.shared.link.lock().clone()
     }
 
     /// Records the connection of a new tail, and starts the task.
-    pub(crate) fn tail_opened(&self, link: &Arc<ReplicationLink>) {
+    pub(crate) fn tail_opened(&self, link: &Arc<WalReceiverChannel>) {
         *self.shared.link.lock() = Some(Arc::clone(link));
         self.start();
     }
@@ -182,7 +182,7 @@ impl SlotMonitor {
     pub(crate) async fn admit(
         &self,
         client: &Client,
-        found: &FoundTables,
+        found: &DiscoveredTables,
         from: &Checkpoint,
     ) -> Result<()> {
         let mut known = self.shared.known.lock().await;
@@ -225,11 +225,11 @@ impl Drop for SlotMonitor {
     }
 }
 
-async fn run(shared: Arc<SlotWatchState>) {
+async fn run(shared: Arc<SlotMonitorState>) {
     let mut held = None;
     let mut failing = false;
     let mut published = None;
-    let mut before = LastCheck {
+    let mut before = LastSlotCheck {
         retention: WalRetentionLevel::Fine,
         confirmed: None,
     };
@@ -272,7 +272,7 @@ async fn run(shared: Arc<SlotWatchState>) {
 /// Returns early if the session has ended, because the server may be shutting down. Such a server first ends all
 /// sessions, and then waits for the stream.
 async fn wait_for_next_check(
-    shared: &SlotWatchState,
+    shared: &SlotMonitorState,
     held: &mut Option<Client>,
     published: &mut Option<String>,
 ) {
@@ -296,11 +296,11 @@ async fn wait_for_next_check(
     }
 }
 
-impl SlotWatchState {
+impl SlotMonitorState {
     async fn check(
         &self,
         held: &mut Option<Client>,
-        before: &mut LastCheck,
+        before: &mut LastSlotCheck,
         with_tables: bool,
     ) -> Result<()> {
         if held.as_ref().is_none_or(Client::is_closed) {
@@ -325,7 +325,7 @@ impl SlotWatchState {
         let doubled = (held_back && retained < limit.saturating_mul(2))
             || (self.options.is_journaled && before.doubles_limit(&state, limit));
         let step = SlotCheckAction::of(before.retention, now, doubled);
-        *before = LastCheck {
+        *before = LastSlotCheck {
             retention: now,
             confirmed: state.confirmed,
         };
@@ -372,7 +372,7 @@ impl SlotWatchState {
         // Get the link before reading the catalog. A tail that is opened later is checked by `admit`, and must not be
         // ended here.
         let link = self.link.lock().clone();
-        let found = match catalog::find(client, &self.scope, CatalogPurpose::Tail).await {
+        let found = match catalog::find(client, &self.scope, CatalogReadPurpose::Tail).await {
             // The followed tables no longer exist. Report that: otherwise the source would merely look idle.
             Err(error) if matches!(error.kind(), ErrorKind::Config | ErrorKind::Refused) => {
                 self.set_problem(Some(error.to_string()));
@@ -402,7 +402,7 @@ impl SlotWatchState {
         );
     }
 
-    fn set_gauges(&self, state: &SlotState) {
+    fn set_gauges(&self, state: &ReplicationSlotState) {
         let pipeline = &self.options.pipeline;
         gauge!(names::RETAINED, "pipeline" => pipeline.clone())
             .set(state.retained.unwrap_or(0) as f64);
@@ -466,7 +466,7 @@ impl SlotWatchState {
              is back, driftless resyncs the replica automatically"
         );
         self.end(ErrorKind::PositionLost, &why);
-        self.set_gauges(&SlotState::default());
+        self.set_gauges(&ReplicationSlotState::default());
         Ok(())
     }
 
@@ -482,12 +482,12 @@ impl SlotWatchState {
     async fn compare_tables(
         &self,
         client: &Client,
-        found: &FoundTables,
+        found: &DiscoveredTables,
     ) -> Result<CatalogDifferences> {
         let publication = self.options.publication();
         let manage = self.options.manage_publication;
         let mut known = self.known.lock().await;
-        if self.scope == TableScope::Teleport {
+        if self.scope == ReplicatedTableScope::Teleport {
             // Teleport has one table, and the stream follows it from the first pin on.
             known.get_or_insert_with(|| table_changes::states(&found.tables));
         }
@@ -633,21 +633,21 @@ mod tests {
                 ],
             ),
         ] {
-            let mut before = LastCheck {
+            let mut before = LastSlotCheck {
                 retention: WalRetentionLevel::Fine,
                 confirmed: None,
             };
             let made = looks.iter().map(|&(retained, confirmed)| {
                 let confirmed = Some(Lsn(confirmed));
-                let state = SlotState {
+                let state = ReplicationSlotState {
                     retained: Some(retained),
                     confirmed,
-                    ..SlotState::default()
+                    ..ReplicationSlotState::default()
                 };
                 let now = WalRetentionLevel::of(retained, limit);
                 let doubled = before.doubles_limit(&state, limit);
                 let step = SlotCheckAction::of(before.retention, now, doubled);
-                before = LastCheck {
+                before = LastSlotCheck {
                     retention: now,
                     confirmed,
                 };

@@ -19,14 +19,14 @@ use tokio_postgres::{Client, RowStream};
 
 use crate::admin::server_settings::{ServerSettings, last_slot, require_decoding};
 use crate::body::{self, ColumnValue};
-use crate::catalog::{self, CatalogPurpose, TableScope};
+use crate::catalog::{self, CatalogReadPurpose, ReplicatedTableScope};
 use crate::connect::PostgresConnector;
 use crate::errors::translate;
 use crate::options::PostgresOptions;
 use crate::session::{SessionSettings, TypedQueries as _};
 use crate::sql_name::{TableName, literal, qualified};
-use crate::table_shape::{ColumnShape, TableShape};
-use crate::wire::test_decoding::{self, DecodedChange, TextDatum, TextTuple};
+use crate::table_shape::{ColumnDefinition, TableDefinition};
+use crate::wire::test_decoding::{self, TestDecodingChange, TestDecodingValue, TextTuple};
 
 /// The pause after the server had no changes.
 const POLL: Duration = Duration::from_millis(200);
@@ -42,37 +42,37 @@ const LIMITS: &str = "select pg_catalog.set_config(name, value, false) \
     from (values ('idle_session_timeout', '60s'), ('tcp_user_timeout', '60s'), ('statement_timeout', '0')) wanted(name, value) \
     join pg_catalog.pg_settings using (name)";
 
-pub(crate) struct PostgresSpectator {
+pub(crate) struct PostgresChangeObserver {
     /// Owns the slot.
     session: Client,
     slot: String,
     answer: Option<Pin<Box<RowStream>>>,
     /// For the catalog, which the session cannot read while it is sending changes.
     endpoint: PostgresConnector,
-    scope: TableScope,
+    scope: ReplicatedTableScope,
     /// By the name in the log, which may be a partition's. `None` if the table is not wanted.
-    tables: HashMap<TableName, Option<SeenTable>>,
+    tables: HashMap<TableName, Option<ObservedTable>>,
 }
 
-struct SeenTable {
-    shape: TableShape,
+struct ObservedTable {
+    shape: TableDefinition,
     table: Arc<SourceTable>,
     /// The columns that the log has named. A new one means that the table was altered.
     names: BTreeSet<String>,
 }
 
-impl PostgresSpectator {
+impl PostgresChangeObserver {
     pub(crate) async fn open(
         options: &PostgresOptions,
         endpoint: &PostgresConnector,
         feed: &PostgresConnector,
     ) -> Result<Self> {
-        let scope = TableScope::of(options)?;
+        let scope = ReplicatedTableScope::of(options)?;
         let session = feed.session(&SessionSettings::ADMIN).await?;
         let slot = format!("driftless_tail_{}", uuid::Uuid::new_v4().simple());
         let attempt = "create a temporary replication slot";
 
-        catalog::find(&session, &scope, CatalogPurpose::Columns).await?;
+        catalog::find(&session, &scope, CatalogReadPurpose::Columns).await?;
         let facts = ServerSettings::read(&session, &slot).await?;
         require_decoding(&facts)?;
         if let Some(finding) = last_slot(&facts, options.layout) {
@@ -102,7 +102,7 @@ impl PostgresSpectator {
         })
     }
 
-    async fn next_line(&mut self) -> Result<DecodedChange> {
+    async fn next_line(&mut self) -> Result<TestDecodingChange> {
         let failed = |error| translate(&error, "read the changes of PostgreSQL");
         loop {
             let answer = match &mut self.answer {
@@ -129,7 +129,11 @@ impl PostgresSpectator {
     }
 
     /// Returns the table that the log calls `name`, if it is wanted. `tuple` is a row of it.
-    async fn table(&mut self, name: TableName, tuple: &TextTuple) -> Result<Option<&SeenTable>> {
+    async fn table(
+        &mut self,
+        name: TableName,
+        tuple: &TextTuple,
+    ) -> Result<Option<&ObservedTable>> {
         let columns = || tuple.iter().map(|(column, _)| column);
         let is_known = match self.tables.get(&name) {
             Some(Some(seen)) => columns().all(|column| seen.names.contains(column)),
@@ -141,7 +145,7 @@ impl PostgresSpectator {
             let seen = self.describe(&name).await?.map(|shape| {
                 let known = shape.all_columns().map(|column| column.name.clone());
                 let names = known.chain(columns().cloned()).collect();
-                SeenTable {
+                ObservedTable {
                     names,
                     table: shape.table(),
                     shape,
@@ -152,14 +156,14 @@ impl PostgresSpectator {
         Ok(self.tables[&name].as_ref())
     }
 
-    async fn describe(&self, name: &TableName) -> Result<Option<TableShape>> {
+    async fn describe(&self, name: &TableName) -> Result<Option<TableDefinition>> {
         let client = self.endpoint.borrow().await?;
         let sql = "select coalesce(pg_catalog.pg_partition_root(id), id)::oid from pg_catalog.to_regclass($1) id";
         let root: Option<u32> = client
             .value(sql, &[&qualified(&name.schema, &name.name)])
             .await
             .map_err(|error| translate(&error, "look up a table"))?;
-        let found = catalog::find(&client, &self.scope, CatalogPurpose::Columns).await?;
+        let found = catalog::find(&client, &self.scope, CatalogReadPurpose::Columns).await?;
         client.give_back();
 
         if root.is_none() {
@@ -178,14 +182,14 @@ impl PostgresSpectator {
         Ok(shape)
     }
 
-    async fn push(&mut self, change: DecodedChange, batch: &mut ChangeBatch) -> Result<()> {
+    async fn push(&mut self, change: TestDecodingChange, batch: &mut ChangeBatch) -> Result<()> {
         match change {
-            DecodedChange::Insert(name, new) => {
+            TestDecodingChange::Insert(name, new) => {
                 if let Some(seen) = self.table(name, &new).await? {
                     seen.push(ChangeOp::Put, true, &new, batch)?;
                 }
             }
-            DecodedChange::Update(name, old, new) => {
+            TestDecodingChange::Update(name, old, new) => {
                 if let Some(seen) = self.table(name, &new).await? {
                     let new = completed(new, &old);
                     if !old.is_empty() && seen.key(&old)? != seen.key(&new)? {
@@ -194,15 +198,15 @@ impl PostgresSpectator {
                     seen.push(ChangeOp::Put, false, &new, batch)?;
                 }
             }
-            DecodedChange::Delete(name, old) => {
+            TestDecodingChange::Delete(name, old) => {
                 if let Some(seen) = self.table(name, &old).await? {
                     seen.push(ChangeOp::Delete, false, &old, batch)?;
                 }
             }
-            DecodedChange::Truncate(names) => {
+            TestDecodingChange::Truncate(names) => {
                 let mut cleared = BTreeSet::new();
                 for name in names {
-                    let is_whole = |seen: &&SeenTable| seen.shape.table_name() == name;
+                    let is_whole = |seen: &&ObservedTable| seen.shape.table_name() == name;
                     match self.table(name.clone(), &TextTuple::new()).await? {
                         Some(seen) if is_whole(&seen) => {
                             cleared.insert(seen.shape.oid);
@@ -215,13 +219,13 @@ impl PostgresSpectator {
                     }
                 }
             }
-            DecodedChange::Other => {}
+            TestDecodingChange::Other => {}
         }
         Ok(())
     }
 }
 
-impl ChangeObserver for PostgresSpectator {
+impl ChangeObserver for PostgresChangeObserver {
     fn next(&mut self) -> BoxedFuture<'_, ChangeBatch> {
         Box::pin(async {
             let mut batch = ChangeBatch::unpooled();
@@ -234,7 +238,7 @@ impl ChangeObserver for PostgresSpectator {
     }
 }
 
-impl SeenTable {
+impl ObservedTable {
     fn push(
         &self,
         op: ChangeOp,
@@ -272,11 +276,11 @@ impl SeenTable {
 
         for column in &self.shape.columns {
             match datum(tuple, &column.name) {
-                None | Some(TextDatum::Null) => body::push(&mut body, ColumnValue::Null),
-                Some(TextDatum::Text(text)) => {
+                None | Some(TestDecodingValue::Null) => body::push(&mut body, ColumnValue::Null),
+                Some(TestDecodingValue::Text(text)) => {
                     body::push(&mut body, ColumnValue::Text(text.as_bytes()))
                 }
-                Some(TextDatum::Unchanged) => {
+                Some(TestDecodingValue::Unchanged) => {
                     body::push(&mut body, ColumnValue::Text(unavailable(column).as_bytes()));
                 }
             }
@@ -285,7 +289,7 @@ impl SeenTable {
     }
 }
 
-fn datum<'t>(tuple: &'t TextTuple, column: &str) -> Option<&'t TextDatum> {
+fn datum<'t>(tuple: &'t TextTuple, column: &str) -> Option<&'t TestDecodingValue> {
     let found = tuple.iter().find(|(name, _)| name == column);
     found.map(|(_, datum)| datum)
 }
@@ -293,14 +297,14 @@ fn datum<'t>(tuple: &'t TextTuple, column: &str) -> Option<&'t TextDatum> {
 /// Takes the large values that an update has not changed from the `old` row, as far as that has them.
 fn completed(mut new: TextTuple, old: &TextTuple) -> TextTuple {
     for (name, value) in &mut new {
-        if let (TextDatum::Unchanged, Some(earlier)) = (&value, datum(old, name)) {
+        if let (TestDecodingValue::Unchanged, Some(earlier)) = (&value, datum(old, name)) {
             value.clone_from(earlier);
         }
     }
     new
 }
 
-fn unavailable(column: &ColumnShape) -> String {
+fn unavailable(column: &ColumnDefinition) -> String {
     if [column.type_oid, column.base_oid].contains(&BYTEA) {
         format!("\\x{}", hex::encode(UNAVAILABLE))
     } else {

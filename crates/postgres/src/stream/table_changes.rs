@@ -16,18 +16,18 @@ use driftless_core::error::{Error, Result};
 use tokio_postgres::Client;
 
 use crate::admin::publication::{self, PublicationState};
-use crate::catalog::{FoundTables, UnsupportedTable};
+use crate::catalog::{DiscoveredTables, UnsupportedTable};
 use crate::errors::translate;
 use crate::fingerprint;
 use crate::session::TypedQueries as _;
 use crate::sql_name::{TableName, quoted};
-use crate::table_shape::TableShape;
+use crate::table_shape::TableDefinition;
 
-pub(crate) type TableStates = BTreeMap<TableName, TableState>;
+pub(crate) type TableStates = BTreeMap<TableName, RecordedTableState>;
 
 /// The state of a table, recorded to detect later changes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct TableState {
+pub(crate) struct RecordedTableState {
     /// The object id, which distinguishes the table from earlier ones of the same name.
     pub(crate) oid: u32,
     /// How the table is published, see [`PublicationState::fingerprint`]; empty if unknown.
@@ -36,7 +36,7 @@ pub(crate) struct TableState {
     definition: String,
 }
 
-impl TableState {
+impl RecordedTableState {
     /// Whether the stream has every change made to the table between the catalog states `self` and `now`.
     fn has_no_gap_until(&self, now: &Self) -> bool {
         let is_published_alike = self.published.is_empty() || self.published == now.published;
@@ -87,8 +87,8 @@ struct PublishedTableState<'a> {
 }
 
 /// Returns the state of each of `tables`, by name.
-pub(crate) fn states(tables: &[TableShape]) -> TableStates {
-    let known = |shape: &TableShape| TableState {
+pub(crate) fn states(tables: &[TableDefinition]) -> TableStates {
+    let known = |shape: &TableDefinition| RecordedTableState {
         oid: shape.oid,
         definition: fingerprint::of(shape),
         published: String::new(),
@@ -104,7 +104,7 @@ pub(crate) fn states(tables: &[TableShape]) -> TableStates {
 pub(crate) async fn diff(
     client: &Client,
     publication: (&str, bool),
-    found: &FoundTables,
+    found: &DiscoveredTables,
     known: &mut Option<TableStates>,
 ) -> Result<CatalogDifferences> {
     let Some(facts) = PublishedTableState::read(client, publication, found).await? else {
@@ -134,7 +134,7 @@ pub(crate) async fn diff(
 pub(crate) async fn pinnable(
     client: &Client,
     publication: (&str, bool),
-    found: &FoundTables,
+    found: &DiscoveredTables,
     stale: &BTreeSet<String>,
 ) -> Result<TableStates> {
     let Some(mut facts) = PublishedTableState::read(client, publication, found).await? else {
@@ -171,7 +171,7 @@ impl<'a> PublishedTableState<'a> {
     async fn read(
         client: &Client,
         (name, manage): (&'a str, bool),
-        found: &'a FoundTables,
+        found: &'a DiscoveredTables,
     ) -> Result<Option<Self>> {
         let Some(state) = publication::inspect(client, name).await? else {
             return Ok(None);
@@ -421,9 +421,9 @@ mod tests {
 
     fn tables(names: &[&str]) -> TableStates {
         // The oid of `a` is 7.
-        let known = |name: &str| TableState {
+        let known = |name: &str| RecordedTableState {
             oid: u32::from(name.as_bytes()[0]) - 90,
-            ..TableState::default()
+            ..RecordedTableState::default()
         };
         names
             .iter()
@@ -455,9 +455,9 @@ mod tests {
 
     #[test]
     fn renamed_table_is_found_under_its_new_name() {
-        let known = |oid| TableState {
+        let known = |oid| RecordedTableState {
             oid,
-            ..TableState::default()
+            ..RecordedTableState::default()
         };
         let found = [
             (TableName::new("public", "a"), known(9)),
@@ -519,19 +519,19 @@ mod tests {
             found: [(TableName::new("public", "a"), now)].into(),
             ..facts(&[], &["a"])
         };
-        let anew = now(TableState {
+        let anew = now(RecordedTableState {
             oid: 8,
-            ..TableState::default()
+            ..RecordedTableState::default()
         });
         assert_eq!(
             anew.compare(&known),
             incomplete(&["a"]),
             "created again, and added to the publication by hand"
         );
-        let entry = |entry: &str| TableState {
+        let entry = |entry: &str| RecordedTableState {
             oid: 7,
             published: entry.into(),
-            ..TableState::default()
+            ..RecordedTableState::default()
         };
         let before = TableStates::from([(TableName::new("public", "a"), entry("1"))]);
         assert_eq!(

@@ -18,12 +18,12 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 use super::change_assembler::ChangeAssembler;
-use super::receiver_link::{DisconnectReason, ReplicationLink};
+use super::receiver_link::{DisconnectReason, WalReceiverChannel};
 use super::relations::{RelationCache, TableDefinitionLookup};
 use super::spool::{BLOCK, SpoolReader, TransactionSpool};
 use crate::raw::sequences::follow::{LatestReading, spawn_reader};
 use crate::wire::Lsn;
-use crate::wire::frames::{self, ServerFrame};
+use crate::wire::frames::{self, ReplicationServerMessage};
 use crate::wire::pgoutput::{self, PgoutputMessage, table_of};
 
 /// LIMIT: shortest time between two empty batches, unless a caller is waiting for the tail to reach a position.
@@ -37,8 +37,8 @@ const CHANGE_COST: usize = 64;
 const SPOOLED_IN_MEMORY: usize = 2 << 20;
 
 /// The stream of one replication slot.
-pub(crate) struct PostgresTail {
-    link: Arc<ReplicationLink>,
+pub(crate) struct PostgresChangeStream {
+    link: Arc<WalReceiverChannel>,
     partition: PartitionId,
     pool: BatchPool,
     definitions: Arc<dyn TableDefinitionLookup>,
@@ -81,9 +81,9 @@ enum FramePauseReason {
     Commit,
 }
 
-impl PostgresTail {
+impl PostgresChangeStream {
     pub(crate) fn new(
-        link: Arc<ReplicationLink>,
+        link: Arc<WalReceiverChannel>,
         partition: PartitionId,
         from: &Checkpoint,
         pool: BatchPool,
@@ -288,8 +288,8 @@ impl PostgresTail {
                 return Ok(FramePauseReason::NoFrames);
             };
             let pause = match frame {
-                ServerFrame::Data { message, .. } => self.message(message)?,
-                ServerFrame::Keepalive { end, .. } => {
+                ReplicationServerMessage::Data { message, .. } => self.message(message)?,
+                ReplicationServerMessage::Keepalive { end, .. } => {
                     if let (None, Some(batch)) = (self.chunk, &mut self.batch) {
                         self.assembler.keepalive(end, batch);
                     }
@@ -414,7 +414,7 @@ impl PostgresTail {
         self.assembler.close(end, batch)
     }
 
-    /// Processes a streamed transaction that has committed, like [`PostgresTail::process_frames`].
+    /// Processes a streamed transaction that has committed, like [`PostgresChangeStream::process_frames`].
     fn play(&mut self, playback: &mut SpoolReader) -> Result<FramePauseReason> {
         while let Some(bytes) = playback.peek() {
             let (_, message) = pgoutput::parse(bytes, true)?;
@@ -444,7 +444,9 @@ impl PostgresTail {
         let (message, length) = match playback {
             Some((playback, _)) => (playback.peek(), 0),
             None => match frames::next(frames.get(*read..).unwrap_or_default())? {
-                Some((ServerFrame::Data { message, .. }, length)) => (Some(message), length),
+                Some((ReplicationServerMessage::Data { message, .. }, length)) => {
+                    (Some(message), length)
+                }
                 _ => (None, 0),
             },
         };
@@ -472,7 +474,7 @@ impl PostgresTail {
     }
 }
 
-impl ChangeStream for PostgresTail {
+impl ChangeStream for PostgresChangeStream {
     fn next(&mut self) -> BoxedFuture<'_, ChangeBatch> {
         let link = Arc::clone(&self.link);
         Box::pin(async move {
@@ -495,7 +497,7 @@ impl ChangeStream for PostgresTail {
     }
 }
 
-impl Drop for PostgresTail {
+impl Drop for PostgresChangeStream {
     fn drop(&mut self) {
         self.link.request_close();
         if let Some(reader) = self.reader.take() {

@@ -3,21 +3,21 @@
 use std::time::Duration;
 
 use super::*;
-use crate::raw::sequences::lookup::FoundSequences;
-use crate::table_shape::{ColumnShape, TableShape};
+use crate::raw::sequences::lookup::DiscoveredSequences;
+use crate::table_shape::{ColumnDefinition, TableDefinition};
 
 const TABLE: u32 = 7;
 /// How long the caller waits before it drops `next`.
 const GLANCE: Duration = Duration::from_millis(1);
 
 /// A catalog with one table.
-struct One(TableShape);
+struct One(TableDefinition);
 
 impl TableDefinitionLookup for One {
-    fn shape(&self, _: u32) -> BoxedFuture<'_, Option<TableShape>> {
+    fn shape(&self, _: u32) -> BoxedFuture<'_, Option<TableDefinition>> {
         Box::pin(async { Ok(Some(self.0.clone())) })
     }
-    fn shape_at_open(&self, _: u32) -> Option<&TableShape> {
+    fn shape_at_open(&self, _: u32) -> Option<&TableDefinition> {
         Some(&self.0)
     }
     fn withdraw(&self, _: u32) -> BoxedFuture<'_, ()> {
@@ -26,7 +26,7 @@ impl TableDefinitionLookup for One {
     fn type_name(&self, oid: u32, _: i32) -> BoxedFuture<'_, String> {
         Box::pin(async move { Ok(format!("type {oid}")) })
     }
-    fn sequences(&self) -> BoxedFuture<'_, (Lsn, FoundSequences)> {
+    fn sequences(&self) -> BoxedFuture<'_, (Lsn, DiscoveredSequences)> {
         Box::pin(async { Ok(Default::default()) })
     }
     fn is_replicated(&self, _: &str, _: &str) -> bool {
@@ -34,27 +34,27 @@ impl TableDefinitionLookup for One {
     }
 }
 
-fn tail(link: &Arc<ReplicationLink>, state_dir: &std::path::Path) -> PostgresTail {
-    let column = |name: &str| ColumnShape {
+fn tail(link: &Arc<WalReceiverChannel>, state_dir: &std::path::Path) -> PostgresChangeStream {
+    let column = |name: &str| ColumnDefinition {
         name: name.into(),
         type_oid: 25,
         typmod: -1,
-        ..ColumnShape::default()
+        ..ColumnDefinition::default()
     };
     let columns = vec![column("a"), column("b")];
-    let shape = TableShape {
+    let shape = TableDefinition {
         schema: "public".into(),
         name: "t".into(),
         columns,
         key: vec![0],
-        ..TableShape::default()
+        ..TableDefinition::default()
     };
     let partition = PartitionId::new("pg");
     let pool = BatchPool::new(4, 1 << 20);
     let catalog = Arc::new(One(shape));
     let link = Arc::clone(link);
     let state_dir = state_dir.to_owned();
-    PostgresTail::new(
+    PostgresChangeStream::new(
         link,
         partition,
         &Checkpoint::default(),
@@ -117,7 +117,7 @@ fn insert(xid: &[u8], key: u32) -> Vec<u8> {
     ])
 }
 
-fn offer(link: &ReplicationLink, frames: &[Vec<u8>]) {
+fn offer(link: &WalReceiverChannel, frames: &[Vec<u8>]) {
     let mut frames = frames.concat();
     let whole = frames.len();
     assert!(link.offer(&mut frames, whole, true));
@@ -135,7 +135,7 @@ fn commit_survives_canceled_reads_during_a_disk_write() {
     let state = tempfile::tempdir().unwrap();
     runtime.block_on(async {
         let disk = tokio::task::spawn_blocking(move || busy.recv());
-        let link = Arc::new(ReplicationLink::default());
+        let link = Arc::new(WalReceiverChannel::default());
         let mut tail = tail(&link, state.path());
         let xid = 9u32.to_be_bytes();
         let mut frames = vec![frame(&[b"S", &xid, &[1]]), description(&xid)];

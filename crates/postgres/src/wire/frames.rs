@@ -4,7 +4,7 @@
 //! log, here one pgoutput message) or `k` (keepalive). Between these messages, the server may send notices, parameter
 //! changes, an error, or the end of the copy (<https://www.postgresql.org/docs/current/protocol-replication.html>,
 //! "START_REPLICATION", and <https://www.postgresql.org/docs/current/protocol-message-formats.html>). driftless has its
-//! own parser, because the driver's parser fails at `CopyBothResponse`. Unknown messages become [`ServerFrame::Other`].
+//! own parser, because the driver's parser fails at `CopyBothResponse`. Unknown messages become [`ReplicationServerMessage::Other`].
 
 use driftless_core::error::{Error, Result};
 
@@ -13,14 +13,14 @@ use super::reader::WireReader;
 
 /// Bytes before the payload of any message: tag and length.
 pub(crate) const HEADER: usize = 5;
-/// Bytes before the pgoutput message in a [`ServerFrame::Data`]: the header, the tag `w`, two positions and a time.
+/// Bytes before the pgoutput message in a [`ReplicationServerMessage::Data`]: the header, the tag `w`, two positions and a time.
 pub(crate) const DATA_HEADER: usize = HEADER + 1 + 8 + 8 + 8;
 /// Microseconds between the Unix epoch and PostgreSQL's, 2000-01-01.
 pub(crate) const EPOCH_MICROS: i64 = 946_684_800_000_000;
 
 /// One message from the server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum ServerFrame<'a> {
+pub(crate) enum ReplicationServerMessage<'a> {
     /// `w`: one message of the output plugin.
     Data {
         /// The message's position in the log. Positions can go back, because transactions arrive in commit order.
@@ -62,7 +62,7 @@ pub(crate) fn length(buf: &[u8]) -> Result<Option<usize>> {
 
 /// Returns the first message of `buf` and its length; `None` if it is incomplete.
 #[inline]
-pub(crate) fn next(buf: &[u8]) -> Result<Option<(ServerFrame<'_>, usize)>> {
+pub(crate) fn next(buf: &[u8]) -> Result<Option<(ReplicationServerMessage<'_>, usize)>> {
     let Some(length) = length(buf)? else {
         return Ok(None);
     };
@@ -78,22 +78,22 @@ pub(crate) fn next(buf: &[u8]) -> Result<Option<(ServerFrame<'_>, usize)>> {
                 "cannot read from PostgreSQL: the server sent a broken frame of replication data",
             )
         })?,
-        b'W' => ServerFrame::Began,
-        b'c' => ServerFrame::Done,
-        b'E' => ServerFrame::Error(body),
-        other => ServerFrame::Other(other),
+        b'W' => ReplicationServerMessage::Began,
+        b'c' => ReplicationServerMessage::Done,
+        b'E' => ReplicationServerMessage::Error(body),
+        other => ReplicationServerMessage::Other(other),
     };
     Ok(Some((frame, length)))
 }
 
 #[inline]
-fn data(body: &[u8]) -> Option<ServerFrame<'_>> {
+fn data(body: &[u8]) -> Option<ReplicationServerMessage<'_>> {
     let mut body = WireReader(body);
     match body.u8()? {
         b'w' => {
             let start = Lsn(body.u64()?);
             body.take(16)?;
-            Some(ServerFrame::Data {
+            Some(ReplicationServerMessage::Data {
                 start,
                 message: body.0,
             })
@@ -101,7 +101,7 @@ fn data(body: &[u8]) -> Option<ServerFrame<'_>> {
         b'k' => {
             let end = Lsn(body.u64()?);
             body.take(8)?;
-            Some(ServerFrame::Keepalive {
+            Some(ReplicationServerMessage::Keepalive {
                 end,
                 reply: body.u8()? != 0,
             })
@@ -206,27 +206,27 @@ mod tests {
         assert_eq!(
             (began, notice, done, ready),
             (
-                ServerFrame::Began,
-                ServerFrame::Other(b'N'),
-                ServerFrame::Done,
-                ServerFrame::Other(b'Z')
+                ReplicationServerMessage::Began,
+                ReplicationServerMessage::Other(b'N'),
+                ReplicationServerMessage::Done,
+                ReplicationServerMessage::Other(b'Z')
             )
         );
         assert_eq!(
             data,
-            ServerFrame::Data {
+            ReplicationServerMessage::Data {
                 start: Lsn(0x10),
                 message: b"message"
             }
         );
         assert_eq!(
             alive,
-            ServerFrame::Keepalive {
+            ReplicationServerMessage::Keepalive {
                 end: Lsn(0x20),
                 reply: true
             }
         );
-        let ServerFrame::Error(body) = error else {
+        let ReplicationServerMessage::Error(body) = error else {
             panic!("{error:?}")
         };
         let error = ErrorResponseFields::parse(body);

@@ -12,7 +12,7 @@ use crate::sql_name::TableName;
 
 /// One line. It may hold line breaks, within a value.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum DecodedChange {
+pub(crate) enum TestDecodingChange {
     Insert(TableName, TextTuple),
     /// The old row is empty unless the key has changed, or the replica identity is `FULL`.
     Update(TableName, TextTuple, TextTuple),
@@ -23,10 +23,10 @@ pub(crate) enum DecodedChange {
 }
 
 /// Columns by name. An old row lacks those that are null.
-pub(crate) type TextTuple = Vec<(String, TextDatum)>;
+pub(crate) type TextTuple = Vec<(String, TestDecodingValue)>;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum TextDatum {
+pub(crate) enum TestDecodingValue {
     Null,
     /// A large value that an update has not changed.
     Unchanged,
@@ -38,11 +38,11 @@ pub(crate) enum TextDatum {
 ///
 /// # Errors
 /// Corrupt, for a change in another form. The error shows nothing of the line.
-pub(crate) fn parse(line: &str) -> Result<DecodedChange> {
+pub(crate) fn parse(line: &str) -> Result<TestDecodingChange> {
     let Some(rest) = line.strip_prefix("table ") else {
-        return Ok(DecodedChange::Other);
+        return Ok(TestDecodingChange::Other);
     };
-    LineScanner(rest).change().ok_or_else(|| {
+    TestDecodingScanner(rest).change().ok_or_else(|| {
         Error::corrupt(
             "cannot read a change of PostgreSQL: test_decoding has written an unknown form",
         )
@@ -50,30 +50,30 @@ pub(crate) fn parse(line: &str) -> Result<DecodedChange> {
 }
 
 /// The rest of a line.
-struct LineScanner<'a>(&'a str);
+struct TestDecodingScanner<'a>(&'a str);
 
-impl LineScanner<'_> {
-    fn change(mut self) -> Option<DecodedChange> {
+impl TestDecodingScanner<'_> {
+    fn change(mut self) -> Option<TestDecodingChange> {
         let mut tables = vec![self.table()?];
         while self.skip(", ") {
             tables.push(self.table()?);
         }
         if self.skip(": TRUNCATE:") {
-            return Some(DecodedChange::Truncate(tables));
+            return Some(TestDecodingChange::Truncate(tables));
         }
 
         let table = tables.pop()?;
         let change = if self.skip(": INSERT:") {
-            DecodedChange::Insert(table, self.tuple()?)
+            TestDecodingChange::Insert(table, self.tuple()?)
         } else if self.skip(": DELETE:") {
-            DecodedChange::Delete(table, self.tuple()?)
+            TestDecodingChange::Delete(table, self.tuple()?)
         } else if self.skip(": UPDATE: old-key:") {
             let old = self.tuple()?;
             self.require(" new-tuple:")?;
-            DecodedChange::Update(table, old, self.tuple()?)
+            TestDecodingChange::Update(table, old, self.tuple()?)
         } else {
             self.require(": UPDATE:")?;
-            DecodedChange::Update(table, TextTuple::new(), self.tuple()?)
+            TestDecodingChange::Update(table, TextTuple::new(), self.tuple()?)
         };
         self.0.is_empty().then_some(change)
     }
@@ -112,16 +112,16 @@ impl LineScanner<'_> {
         Some(())
     }
 
-    fn datum(&mut self) -> Option<TextDatum> {
+    fn datum(&mut self) -> Option<TestDecodingValue> {
         if self.skip("'") || self.skip("B'") {
-            return self.quoted('\'').map(TextDatum::Text);
+            return self.quoted('\'').map(TestDecodingValue::Text);
         }
         Some(match self.until(|next| next == ' ') {
-            "null" => TextDatum::Null,
-            "unchanged-toast-datum" => TextDatum::Unchanged,
-            "true" => TextDatum::Text("t".to_owned()),
-            "false" => TextDatum::Text("f".to_owned()),
-            number => TextDatum::Text(number.to_owned()),
+            "null" => TestDecodingValue::Null,
+            "unchanged-toast-datum" => TestDecodingValue::Unchanged,
+            "true" => TestDecodingValue::Text("t".to_owned()),
+            "false" => TestDecodingValue::Text("f".to_owned()),
+            number => TestDecodingValue::Text(number.to_owned()),
         })
     }
 
@@ -171,8 +171,8 @@ mod tests {
 
     use super::*;
 
-    fn text(name: &str, value: &str) -> (String, TextDatum) {
-        (name.to_owned(), TextDatum::Text(value.to_owned()))
+    fn text(name: &str, value: &str) -> (String, TestDecodingValue) {
+        (name.to_owned(), TestDecodingValue::Text(value.to_owned()))
     }
 
     #[test]
@@ -182,11 +182,11 @@ mod tests {
             text("id", "-2"),
             text("x y", "it's new-tuple: "),
             text("b", "10"),
-            ("n".to_owned(), TextDatum::Null),
+            ("n".to_owned(), TestDecodingValue::Null),
         ];
         assert_eq!(
             parse(line).unwrap(),
-            DecodedChange::Update(
+            TestDecodingChange::Update(
                 TableName::new("public", "a: \"b\""),
                 vec![text("id", "1")],
                 new

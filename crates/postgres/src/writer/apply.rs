@@ -1,9 +1,9 @@
 //! Writes a commit's changes to the destination's tables, in an open transaction.
 //!
 //! The order is: clear tables, read missing values, delete, patch, put. Values can be missing because the stream leaves
-//! out large (TOASTed) values that did not change. There are four ways to write rows ([`WriteMethod`]), which differ in cost
+//! out large (TOASTed) values that did not change. There are four ways to write rows ([`RowWriteMethod`]), which differ in cost
 //! and in the conflicts that they avoid. If a write violates a unique constraint, the writer tries the next way.
-//! Invariant: all ways except [`WriteMethod::MakeRoom`] have the same result.
+//! Invariant: all ways except [`RowWriteMethod::MakeRoom`] have the same result.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -12,10 +12,10 @@ use driftless_core::error::{Error, Result};
 use tokio_postgres::types::ToSql;
 
 use super::row_sender::{OutgoingRows, RowSender};
-use super::sorted_changes::{SortedChanges, TableChangeGroup};
+use super::sorted_changes::{ChangesByTable, TableChangeGroup};
 use super::sql;
 use super::statement_pipeline::{StatementPurpose, TransactionFailure};
-use super::table_binding::TableBinding;
+use super::table_binding::TableColumnMapping;
 use crate::body::{ColumnValue, ColumnValueIter, key_columns};
 use crate::column_arrays::{RawValue, ValueEncoding};
 use crate::destination::locks;
@@ -23,7 +23,7 @@ use crate::destination::session::get;
 
 /// A way to write rows. The writer tries the ways in this order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum WriteMethod {
+pub(crate) enum RowWriteMethod {
     /// Writes new rows by COPY into the table itself, other rows by upsert.
     Direct,
     /// Writes all rows by upsert.
@@ -42,20 +42,20 @@ const COPY_ROWS: usize = 500;
 /// The input rows of a statement: some columns of some changes. If `key` is set, the key columns come first.
 pub(crate) struct RowProjection<'a> {
     /// The changes.
-    pub sorted: &'a SortedChanges<'a>,
+    pub sorted: &'a ChangesByTable<'a>,
     /// How rows of the changes' table are written.
-    pub binding: &'a TableBinding,
+    pub binding: &'a TableColumnMapping,
     /// The indexes of the changes in `sorted`.
     pub rows: &'a [u32],
     /// Which of a change's two keys supplies the first columns; `None` for no key columns.
-    pub key: Option<KeyVersion>,
+    pub key: Option<OldOrNewKey>,
     /// The columns of the body, by index in the table's definition, in ascending order.
     pub columns: &'a [usize],
 }
 
 /// One of the two keys that a change can have.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum KeyVersion {
+pub(crate) enum OldOrNewKey {
     /// The row's key after the change.
     New,
     /// The row's key before the change.
@@ -64,7 +64,7 @@ pub(crate) enum KeyVersion {
 
 /// Calls `value` for each column of `key`, with the column's index in the key. Returns the number of columns.
 pub(crate) fn key_values(
-    binding: &TableBinding,
+    binding: &TableColumnMapping,
     key: &[u8],
     value: &mut dyn FnMut(usize, ColumnValue<'_>) -> Result<()>,
 ) -> Result<usize> {
@@ -101,7 +101,7 @@ impl OutgoingRows for RowProjection<'_> {
         let mut bytes = 0;
         if let Some(which) = self.key {
             let row = self.sorted.changes.row(index as usize);
-            let key = if which == KeyVersion::Old {
+            let key = if which == OldOrNewKey::Old {
                 row.from.unwrap_or(row.key)
             } else {
                 row.key
@@ -129,8 +129,8 @@ impl RowSender<'_> {
     /// Sends the statements that write the changes of `sorted`. `copying`: the commit holds only pages of a first copy.
     pub(crate) async fn apply(
         &mut self,
-        sorted: &mut SortedChanges<'_>,
-        way: WriteMethod,
+        sorted: &mut ChangesByTable<'_>,
+        way: RowWriteMethod,
         copying: bool,
     ) -> Result<(), TransactionFailure> {
         self.clear(sorted).await?;
@@ -138,7 +138,7 @@ impl RowSender<'_> {
         for group in &sorted.groups {
             self.pipeline.about = Some(Arc::clone(&group.binding.target));
             let mut keys = group.deletes.clone();
-            if way >= WriteMethod::Replace {
+            if way >= RowWriteMethod::Replace {
                 keys.extend(group.written());
             }
             self.delete(sorted, group, &keys).await?;
@@ -146,12 +146,12 @@ impl RowSender<'_> {
         for group in &sorted.groups {
             self.pipeline.about = Some(Arc::clone(&group.binding.target));
             match way {
-                WriteMethod::Direct | WriteMethod::Upsert => {
+                RowWriteMethod::Direct | RowWriteMethod::Upsert => {
                     self.patch(sorted, group).await?;
                     self.put(sorted, group, way, copying).await?;
                 }
-                WriteMethod::Replace => self.insert(sorted, group, &group.written()).await?,
-                WriteMethod::MakeRoom => {
+                RowWriteMethod::Replace => self.insert(sorted, group, &group.written()).await?,
+                RowWriteMethod::MakeRoom => {
                     let rows = self.make_room(sorted, group).await?;
                     self.insert(sorted, group, &rows).await?;
                 }
@@ -161,7 +161,7 @@ impl RowSender<'_> {
         self.sequences(sorted).await
     }
 
-    async fn clear(&mut self, sorted: &SortedChanges<'_>) -> Result<(), TransactionFailure> {
+    async fn clear(&mut self, sorted: &ChangesByTable<'_>) -> Result<(), TransactionFailure> {
         if !sorted.groups.iter().any(|group| group.clear) {
             return Ok(());
         }
@@ -187,7 +187,7 @@ impl RowSender<'_> {
 
     async fn delete(
         &mut self,
-        sorted: &SortedChanges<'_>,
+        sorted: &ChangesByTable<'_>,
         group: &TableChangeGroup,
         rows: &[u32],
     ) -> Result<(), TransactionFailure> {
@@ -198,7 +198,7 @@ impl RowSender<'_> {
                 sorted,
                 binding,
                 rows,
-                key: Some(KeyVersion::New),
+                key: Some(OldOrNewKey::New),
                 columns: &[],
             },
         )
@@ -208,7 +208,7 @@ impl RowSender<'_> {
     /// Deletes the destination's rows that have one of the `keys`.
     pub(crate) async fn delete_keys(
         &mut self,
-        binding: &TableBinding,
+        binding: &TableColumnMapping,
         keys: &dyn OutgoingRows,
     ) -> Result<(), TransactionFailure> {
         let key = &binding.shape.key;
@@ -219,16 +219,16 @@ impl RowSender<'_> {
 
     /// Reads from the destination the values that the stream left out (unchanged TOAST values). Only updates that are
     /// written as a delete and an insert need them. Those are updates that change the key, and all updates in
-    /// [`WriteMethod::Replace`] and [`WriteMethod::MakeRoom`].
+    /// [`RowWriteMethod::Replace`] and [`RowWriteMethod::MakeRoom`].
     async fn fill(
         &mut self,
-        sorted: &mut SortedChanges<'_>,
-        way: WriteMethod,
+        sorted: &mut ChangesByTable<'_>,
+        way: RowWriteMethod,
     ) -> Result<(), TransactionFailure> {
         for position in 0..sorted.groups.len() {
             let group = &sorted.groups[position];
             let mut rows = group.moved.clone();
-            if way >= WriteMethod::Replace {
+            if way >= RowWriteMethod::Replace {
                 rows.extend(&group.patches);
             }
             if !rows.is_empty() {
@@ -242,8 +242,8 @@ impl RowSender<'_> {
 
     async fn read_missing(
         &mut self,
-        sorted: &mut SortedChanges<'_>,
-        binding: &TableBinding,
+        sorted: &mut ChangesByTable<'_>,
+        binding: &TableColumnMapping,
         rows: &[u32],
     ) -> Result<(), TransactionFailure> {
         let mut missing: Vec<usize> = Vec::new();
@@ -268,7 +268,7 @@ impl RowSender<'_> {
             sorted,
             binding,
             rows,
-            key: Some(KeyVersion::Old),
+            key: Some(OldOrNewKey::Old),
             columns: &[],
         };
         let key = &binding.shape.key;
@@ -336,7 +336,7 @@ impl RowSender<'_> {
     /// all rows with the same columns.
     async fn patch(
         &mut self,
-        sorted: &SortedChanges<'_>,
+        sorted: &ChangesByTable<'_>,
         group: &TableChangeGroup,
     ) -> Result<(), TransactionFailure> {
         let binding = &*group.binding;
@@ -361,7 +361,7 @@ impl RowSender<'_> {
                 sorted,
                 binding,
                 rows: &rows,
-                key: Some(KeyVersion::New),
+                key: Some(OldOrNewKey::New),
                 columns: &set,
             };
             let text =
@@ -381,9 +381,9 @@ impl RowSender<'_> {
 
     async fn put(
         &mut self,
-        sorted: &SortedChanges<'_>,
+        sorted: &ChangesByTable<'_>,
         group: &TableChangeGroup,
-        way: WriteMethod,
+        way: RowWriteMethod,
         copying: bool,
     ) -> Result<(), TransactionFailure> {
         let binding = &*group.binding;
@@ -404,7 +404,7 @@ impl RowSender<'_> {
         } else {
             (group.fresh.clone(), rest)
         };
-        let direct = way == WriteMethod::Direct
+        let direct = way == RowWriteMethod::Direct
             && new.len() >= COPY_ROWS
             && binding.one_form().is_some()
             && self.bindings.may_copy(target);
@@ -418,7 +418,7 @@ impl RowSender<'_> {
 
     async fn upsert(
         &mut self,
-        sorted: &SortedChanges<'_>,
+        sorted: &ChangesByTable<'_>,
         group: &TableChangeGroup,
         rows: &[u32],
     ) -> Result<(), TransactionFailure> {
@@ -449,7 +449,7 @@ impl RowSender<'_> {
     /// Inserts rows whose keys do not exist in the table.
     async fn insert(
         &mut self,
-        sorted: &SortedChanges<'_>,
+        sorted: &ChangesByTable<'_>,
         group: &TableChangeGroup,
         rows: &[u32],
     ) -> Result<(), TransactionFailure> {
@@ -483,7 +483,7 @@ impl RowSender<'_> {
 }
 
 /// Returns the indexes of the columns whose values are missing in `body`.
-fn missing_columns(body: &[u8], binding: &TableBinding) -> Result<Vec<usize>> {
+fn missing_columns(body: &[u8], binding: &TableColumnMapping) -> Result<Vec<usize>> {
     let mut out = Vec::new();
     for (column, value) in ColumnValueIter::expect(body, binding.map.len())?.enumerate() {
         if value? == ColumnValue::Unchanged {

@@ -6,18 +6,18 @@ use std::sync::Arc;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{DataLayout, SourceTable};
 
-use super::table_binding::TableBinding;
-use crate::destination::session::WriterSession;
+use super::table_binding::TableColumnMapping;
+use crate::destination::session::DestinationSession;
 use crate::destination::table::DestinationTable;
 use crate::raw::add_columns::{accept, widen};
-use crate::raw::schema_follower::SchemaFollower;
-use crate::table_shape::TableShape;
+use crate::raw::schema_follower::SchemaCopyingDestination;
+use crate::table_shape::TableDefinition;
 use crate::{kv_row, sql_name};
 
 /// One session's cache of the destination's table definitions.
 #[derive(Default)]
-pub(crate) struct TableBindingCache {
-    bound: Vec<Arc<TableBinding>>,
+pub(crate) struct ColumnMappingCache {
+    bound: Vec<Arc<TableColumnMapping>>,
     targets: Vec<Arc<DestinationTable>>,
     pauses: HashMap<u32, CopyBackoff>,
     /// OIDs of the tables that the last attempt wrote by COPY.
@@ -33,7 +33,7 @@ struct CopyBackoff {
     length: u32,
 }
 
-impl TableBindingCache {
+impl ColumnMappingCache {
     /// LIMIT: number of cached bindings. Each version of a table needs one. The writer empties a full cache.
     const KEPT: usize = 1024;
     /// LIMIT: the first and the longest pause after a failed COPY, in commits. Each failure doubles the pause. A failed
@@ -46,10 +46,10 @@ impl TableBindingCache {
     /// Refused if the destination has no such table, Config if the tables do not fit.
     pub(crate) async fn get(
         &mut self,
-        session: &WriterSession,
-        follower: &SchemaFollower,
+        session: &DestinationSession,
+        follower: &SchemaCopyingDestination,
         table: &Arc<SourceTable>,
-    ) -> Result<Arc<TableBinding>> {
+    ) -> Result<Arc<TableColumnMapping>> {
         let to = &*follower.destination;
         let layout = to.layout;
         if let Some(known) = self
@@ -79,7 +79,7 @@ impl TableBindingCache {
             accept(to, &target, &shape)?;
         }
         let latest = to.fitted(&target.name);
-        let binding = Arc::new(TableBinding::new(
+        let binding = Arc::new(TableColumnMapping::new(
             table,
             shape,
             target,
@@ -95,16 +95,16 @@ impl TableBindingCache {
 
     fn shape(
         &self,
-        session: &WriterSession,
+        session: &DestinationSession,
         layout: DataLayout,
         table: &Arc<SourceTable>,
-    ) -> Result<Arc<TableShape>> {
+    ) -> Result<Arc<TableDefinition>> {
         // Every page of a scan brings a new `SourceTable` object for the same table. Reuse the shape that was already
         // decoded.
         if let Some(same) = self.bound.iter().rfind(|bound| bound.table == *table) {
             return Ok(Arc::clone(&same.shape));
         }
-        match (layout, TableShape::of(table)) {
+        match (layout, TableDefinition::of(table)) {
             // A body from another backend is a row of `kv` as Teleport writes it.
             (DataLayout::Cluster, Err(_)) => Ok(Arc::new(kv_row::shape(&session.schema))),
             (_, shape) => shape,
@@ -113,7 +113,7 @@ impl TableBindingCache {
 
     pub(super) async fn target(
         &mut self,
-        session: &WriterSession,
+        session: &DestinationSession,
         schema: &str,
         name: &str,
     ) -> Result<Arc<DestinationTable>> {

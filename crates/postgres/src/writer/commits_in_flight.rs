@@ -15,7 +15,7 @@ use driftless_core::model::LaneCommit;
 use driftless_core::source::BoxedFuture;
 use tokio::sync::mpsc;
 
-use super::lane::PgLane;
+use super::lane::PostgresLaneWriter;
 use super::statement_pipeline::TransactionFailure;
 use super::{JobResultSender, WriterJob};
 
@@ -46,7 +46,10 @@ enum SentCommitOutcome {
 }
 
 /// Runs the jobs of a lane until the channel is closed.
-pub(super) async fn work(mut lane: PgLane, mut jobs: mpsc::UnboundedReceiver<WriterJob>) {
+pub(super) async fn work(
+    mut lane: PostgresLaneWriter,
+    mut jobs: mpsc::UnboundedReceiver<WriterJob>,
+) {
     lane.warm_up().await;
     let mut flights = VecDeque::new();
     loop {
@@ -92,7 +95,7 @@ pub(super) async fn work(mut lane: PgLane, mut jobs: mpsc::UnboundedReceiver<Wri
 /// Sends a commit. `before` is the number of earlier commits in flight. If `before` is `None`, sends nothing: the
 /// commit then waits until the earlier commits are answered.
 async fn send(
-    lane: &mut PgLane,
+    lane: &mut PostgresLaneWriter,
     commit: Arc<LaneCommit>,
     done: JobResultSender,
     before: Option<usize>,
@@ -144,7 +147,7 @@ async fn oldest_answer(flights: &mut VecDeque<InFlightCommit>) -> SentCommitOutc
 
 /// Handles the answer to the oldest commit. After a refusal, that commit and all later ones are tried again one by one.
 async fn handle_answer(
-    lane: &mut PgLane,
+    lane: &mut PostgresLaneWriter,
     flights: &mut VecDeque<InFlightCommit>,
     end: SentCommitOutcome,
 ) {

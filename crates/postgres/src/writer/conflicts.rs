@@ -17,16 +17,16 @@ use driftless_core::model::{ChangeBatch, RowChange};
 
 use super::apply::{RowProjection, key_values};
 use super::row_sender::{OutgoingRows, RowSender};
-use super::sorted_changes::{SortedChanges, TableChangeGroup};
+use super::sorted_changes::{ChangesByTable, TableChangeGroup};
 use super::sql;
 use super::statement_pipeline::{StatementPurpose, TransactionFailure};
-use super::table_binding::TableBinding;
+use super::table_binding::TableColumnMapping;
 use crate::body::{ColumnValue, ColumnValueIter, push_bytes};
 use crate::catalog::equality;
 use crate::column_arrays::RawValue;
 use crate::destination::session::get;
 use crate::session::TypedQueries as _;
-use crate::table_shape::TableShape;
+use crate::table_shape::TableDefinition;
 
 /// LIMIT: pairs of rows in one query to the source. The answer is held in memory.
 const PAIRS: usize = 256;
@@ -71,7 +71,7 @@ const CONSTRAINTS: &str = concat!(
 
 /// Keys of rows, as the input of a statement.
 struct RowKeyInput<'a> {
-    binding: &'a TableBinding,
+    binding: &'a TableColumnMapping,
     keys: &'a [Vec<u8>],
 }
 
@@ -95,7 +95,7 @@ impl RowSender<'_> {
     /// be written.
     pub(crate) async fn make_room(
         &mut self,
-        sorted: &SortedChanges<'_>,
+        sorted: &ChangesByTable<'_>,
         group: &TableChangeGroup,
     ) -> Result<Vec<u32>, TransactionFailure> {
         let binding = &*group.binding;
@@ -171,7 +171,7 @@ impl RowSender<'_> {
 
     async fn constraints(
         &mut self,
-        binding: &TableBinding,
+        binding: &TableColumnMapping,
     ) -> Result<Vec<UniqueConstraint>, TransactionFailure> {
         let found = self
             .session
@@ -196,8 +196,8 @@ impl RowSender<'_> {
     /// Pairs each incoming row (of `rows`) with the existing rows that conflict with it in `constraint`.
     async fn pairs(
         &mut self,
-        sorted: &SortedChanges<'_>,
-        binding: &TableBinding,
+        sorted: &ChangesByTable<'_>,
+        binding: &TableColumnMapping,
         rows: &[u32],
         constraint: &UniqueConstraint,
         columns: &[usize],
@@ -246,12 +246,12 @@ struct SourceRows<'a> {
 }
 
 impl<'a> SourceRows<'a> {
-    fn of(found: &'a ChangeBatch, binding: &TableBinding, columns: &[usize]) -> Result<Self> {
+    fn of(found: &'a ChangeBatch, binding: &TableColumnMapping, columns: &[usize]) -> Result<Self> {
         let rows: HashMap<&[u8], RowChange<'a>> = found.rows().map(|row| (row.key, row)).collect();
         let columns = match rows.values().next() {
             None => Vec::new(),
             Some(row) => {
-                let shape = TableShape::of(row.table)?;
+                let shape = TableDefinition::of(row.table)?;
                 // The source may have dropped a column since this change. Then no current row has that column.
                 let position = |&column: &usize| {
                     shape
@@ -286,7 +286,7 @@ fn body_values(body: &[u8], columns: &[usize]) -> Result<Vec<Option<Vec<u8>>>> {
         .collect())
 }
 
-fn both_rows_current(binding: &TableBinding, constraint: &UniqueConstraint) -> Error {
+fn both_rows_current(binding: &TableColumnMapping, constraint: &UniqueConstraint) -> Error {
     Error::rejected(format!(
         "cannot write to table {:?} of the destination: two rows of the source violate the constraint or index {:?}, \
          which only the destination has; run `{}` there",

@@ -6,7 +6,7 @@ use driftless_core::model::{ChangeSelection, shown};
 
 use crate::body::{ColumnValue, ColumnValueIter};
 use crate::sql_name;
-use crate::table_shape::{ColumnShape, TableShape, TableShapeCache};
+use crate::table_shape::{ColumnDefinition, TableDefinition, TableDefinitionCache};
 
 /// The OIDs of `json` and `xml`, whose binary form is their text.
 const TEXTS: [u32; 2] = [114, 142];
@@ -14,7 +14,7 @@ const TEXTS: [u32; 2] = [114, 142];
 /// Describes the first value of a commit that is not valid UTF-8, and how to find its row at the source. Does not show
 /// the value.
 pub(crate) fn describe_invalid_text(changes: &ChangeSelection) -> Option<String> {
-    let shapes = TableShapeCache::default();
+    let shapes = TableDefinitionCache::default();
     changes.iter().filter(|row| !row.body.is_empty()).find_map(|row| {
         let shape = shapes.get(row.table).ok()?;
         let column = &shape.columns[invalid_column(&shape, row.body)?];
@@ -32,9 +32,10 @@ pub(crate) fn describe_invalid_text(changes: &ChangeSelection) -> Option<String>
 }
 
 /// Returns the index of the first column whose text is not valid UTF-8.
-fn invalid_column(shape: &TableShape, body: &[u8]) -> Option<usize> {
-    let is_text = |column: &ColumnShape| column.category == 'S' || TEXTS.contains(&column.base_oid);
-    let is_invalid = |(column, value): (&ColumnShape, _)| match value {
+fn invalid_column(shape: &TableDefinition, body: &[u8]) -> Option<usize> {
+    let is_text =
+        |column: &ColumnDefinition| column.category == 'S' || TEXTS.contains(&column.base_oid);
+    let is_invalid = |(column, value): (&ColumnDefinition, _)| match value {
         Ok(ColumnValue::Text(bytes)) => std::str::from_utf8(bytes).is_err(),
         Ok(ColumnValue::Binary(bytes)) => is_text(column) && std::str::from_utf8(bytes).is_err(),
         Ok(ColumnValue::Null | ColumnValue::Unchanged) | Err(_) => false,

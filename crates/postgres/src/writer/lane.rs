@@ -8,33 +8,33 @@
 use std::sync::Arc;
 
 use driftless_core::error::{Error, ErrorKind, Result};
-use driftless_core::ledger::CommitState;
-use driftless_core::model::CheckpointEntry::{self, Settled, Stale, Walk};
+use driftless_core::ledger::CommitSequenceState;
+use driftless_core::model::CheckpointMarker::{self, Settled, Stale, Walk};
 use driftless_core::model::{
-    ChangeSelection, Checkpoint, DataLayout, LaneClaim, LaneCommit, LaneRecord, WalkId,
+    ChangeSelection, Checkpoint, DataLayout, FullScanId, LaneClaim, LaneCommit, LaneRecord,
 };
 
-use super::apply::WriteMethod;
-use super::binding_cache::TableBindingCache;
+use super::apply::RowWriteMethod;
+use super::binding_cache::ColumnMappingCache;
 use super::row_sender::RowSender;
-use super::sorted_changes::SortedChanges;
+use super::sorted_changes::ChangesByTable;
 use super::statement_pipeline::{
     SentTransaction, StatementPipeline, StatementPurpose, TransactionFailure,
 };
 use super::{fence, sql};
 use crate::column_arrays::{BufferPool, EncodedParameter};
 use crate::destination::DestinationDatabase;
-use crate::destination::locks::LockWait;
-use crate::destination::session::{WriterSession, unsigned};
+use crate::destination::locks::LockWaitTimer;
+use crate::destination::session::{DestinationSession, unsigned};
 use crate::destination::table::refuse_unlogged;
 use crate::errors::translate;
 use crate::raw::extend_types;
-use crate::raw::schema_follower::SchemaFollower;
+use crate::raw::schema_follower::SchemaCopyingDestination;
 use crate::session::TypedQueries;
 
 /// Whether a transaction is open with staged changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum StagingState {
+enum StagedTransactionState {
     Nothing,
     Open,
     /// The connection was lost, or it is unknown whether the commit landed.
@@ -42,35 +42,35 @@ enum StagingState {
 }
 
 /// One lane of a pipeline, under the epoch of one claim.
-pub(crate) struct PgLane {
+pub(crate) struct PostgresLaneWriter {
     /// The destination.
     pub destination: Arc<DestinationDatabase>,
-    follower: Arc<SchemaFollower>,
+    follower: Arc<SchemaCopyingDestination>,
     /// Name of the pipeline.
     pub pipeline: String,
     lane: i32,
     epoch: i64,
     /// Whether the destination's tables may hold rows that the pipeline did not write.
     foreign: bool,
-    session: Option<WriterSession>,
-    bindings: TableBindingCache,
+    session: Option<DestinationSession>,
+    bindings: ColumnMappingCache,
     generation: u64,
     buffers: BufferPool,
     number: u64,
     /// The highest commit number that the engine has passed to this lane.
     highest: u64,
-    /// The engine's entries that say in which state the copy is: see [`PgLane::is_unsettled`].
+    /// The engine's entries that say in which state the copy is: see [`PostgresLaneWriter::is_unsettled`].
     entries: Checkpoint,
-    staged: StagingState,
+    staged: StagedTransactionState,
 }
 
-impl PgLane {
+impl PostgresLaneWriter {
     /// Creates the lane that `session` has claimed, in the state that `record` describes.
     pub(crate) fn new(
-        follower: &Arc<SchemaFollower>,
+        follower: &Arc<SchemaCopyingDestination>,
         claim: &LaneClaim,
         foreign: bool,
-        session: WriterSession,
+        session: DestinationSession,
         record: &LaneRecord,
     ) -> Self {
         Self {
@@ -81,13 +81,13 @@ impl PgLane {
             epoch: record.epoch.cast_signed(),
             foreign,
             session: Some(session),
-            bindings: TableBindingCache::default(),
+            bindings: ColumnMappingCache::default(),
             generation: follower.destination.generation(),
             buffers: BufferPool::default(),
             number: record.number,
             highest: record.number,
             entries: record.checkpoint.clone(),
-            staged: StagingState::Nothing,
+            staged: StagedTransactionState::Nothing,
         }
     }
 
@@ -106,15 +106,15 @@ impl PgLane {
         // Compare the commit numbers first. If the commit has already landed, it does not matter that the staged
         // changes are lost.
         match self.commit_state(commit.number) {
-            Ok(CommitState::Landed) => {
-                self.staged = StagingState::Nothing;
+            Ok(CommitSequenceState::Landed) => {
+                self.staged = StagedTransactionState::Nothing;
                 return Ok(());
             }
-            _ if self.staged == StagingState::Lost => return Err(self.stage_lost()),
+            _ if self.staged == StagedTransactionState::Lost => return Err(self.stage_lost()),
             other => drop(other?),
         }
         match self.staged {
-            StagingState::Open => self.finish(commit).await,
+            StagedTransactionState::Open => self.finish(commit).await,
             _ => self.commit_whole(commit).await,
         }
     }
@@ -127,8 +127,8 @@ impl PgLane {
         self.entries.merge(&commit.upto);
         self.entries.retain(|partition| {
             matches!(
-                CheckpointEntry::of(partition),
-                Some(Settled(_) | Stale(_) | Walk(WalkId::Clone(_)))
+                CheckpointMarker::of(partition),
+                Some(Settled(_) | Stale(_) | Walk(FullScanId::Clone(_)))
             )
         });
     }
@@ -144,8 +144,8 @@ impl PgLane {
                 .any(|table| self.entries.names(&Stale(table).id()))
     }
 
-    fn commit_state(&self, number: u64) -> Result<CommitState> {
-        let state = CommitState::of(self.number, number, self.highest);
+    fn commit_state(&self, number: u64) -> Result<CommitSequenceState> {
+        let state = CommitSequenceState::of(self.number, number, self.highest);
         let attempt = || {
             format!(
                 "apply commit {number} on lane {} of pipeline {}",
@@ -158,10 +158,10 @@ impl PgLane {
     /// Adds changes to the open transaction: see [`driftless_core::sink::SinkWriter::stage`].
     pub(crate) async fn stage(&mut self, changes: &ChangeSelection) -> Result<()> {
         self.ready().await?;
-        if self.staged == StagingState::Lost {
+        if self.staged == StagedTransactionState::Lost {
             return Err(self.stage_lost());
         }
-        if self.staged == StagingState::Nothing {
+        if self.staged == StagedTransactionState::Nothing {
             self.open_stage().await?;
         }
         self.apply_staged(changes).await
@@ -174,12 +174,12 @@ impl PgLane {
             .as_ref()
             .is_none_or(|session| session.client.is_closed())
         {
-            if self.staged == StagingState::Open {
-                self.staged = StagingState::Lost;
+            if self.staged == StagedTransactionState::Open {
+                self.staged = StagedTransactionState::Lost;
             }
             self.session = None;
             self.destination.endpoint.close_idle();
-            let session = WriterSession::open(&self.destination).await?;
+            let session = DestinationSession::open(&self.destination).await?;
             // A crash of the server empties unlogged tables.
             refuse_unlogged(&session, &self.destination).await?;
             self.number = fence::rejoin(
@@ -190,13 +190,13 @@ impl PgLane {
                 self.number,
             )
             .await?;
-            self.bindings = TableBindingCache::default();
+            self.bindings = ColumnMappingCache::default();
             self.session = Some(session);
         }
         let generation = self.destination.generation();
         if self.generation != generation {
             self.generation = generation;
-            self.bindings = TableBindingCache::default();
+            self.bindings = ColumnMappingCache::default();
             if let Some(session) = &mut self.session {
                 session.forget_statements();
             }
@@ -205,7 +205,7 @@ impl PgLane {
     }
 
     fn stage_lost(&mut self) -> Error {
-        self.staged = StagingState::Nothing;
+        self.staged = StagedTransactionState::Nothing;
         let attempt = format!("write to lane {} of pipeline {}", self.lane, self.pipeline);
         Error::new(
             ErrorKind::StageLost,
@@ -215,7 +215,7 @@ impl PgLane {
     }
 
     async fn commit_whole(&mut self, commit: &LaneCommit) -> Result<()> {
-        let mut way = WriteMethod::Direct;
+        let mut way = RowWriteMethod::Direct;
         loop {
             let next = match self.attempt(&commit.changes, Some(commit), way).await {
                 Ok(()) => {
@@ -252,7 +252,7 @@ impl PgLane {
             Err(failure) => Err(failure),
         };
         match opened {
-            Ok(()) => self.staged = StagingState::Open,
+            Ok(()) => self.staged = StagedTransactionState::Open,
             Err(TransactionFailure::Stale) => return Err(fence::fenced(&self.pipeline, self.lane)),
             Err(failure) => {
                 self.session = None;
@@ -264,8 +264,8 @@ impl PgLane {
 
     /// Applies changes in the open transaction.
     async fn apply_staged(&mut self, changes: &ChangeSelection) -> Result<()> {
-        let mut way = WriteMethod::Direct;
-        let mut wait = LockWait::begin();
+        let mut way = RowWriteMethod::Direct;
+        let mut wait = LockWaitTimer::begin();
         loop {
             let next = match self.attempt(changes, None, way).await {
                 Ok(()) => return Ok(()),
@@ -290,7 +290,7 @@ impl PgLane {
             };
             // After any other error the transaction is useless.
             self.session = None;
-            self.staged = StagingState::Nothing;
+            self.staged = StagedTransactionState::Nothing;
             return Err(if failure.kind() == ErrorKind::Transient {
                 self.stage_lost().because(failure)
             } else {
@@ -319,38 +319,38 @@ impl PgLane {
         match ended {
             Ok(()) => {
                 self.number = commit.number;
-                self.staged = StagingState::Nothing;
+                self.staged = StagedTransactionState::Nothing;
                 Ok(())
             }
             Err(TransactionFailure::Stale) => {
-                self.staged = StagingState::Nothing;
+                self.staged = StagedTransactionState::Nothing;
                 self.command("rollback").await?;
                 self.check_refused_commit(commit.number).await
             }
             Err(failure) => {
                 // Whether the commit landed is unknown until the record is read back.
                 self.session = None;
-                self.staged = StagingState::Lost;
+                self.staged = StagedTransactionState::Lost;
                 self.ready()
                     .await
                     .map_err(|error| error.about(failure.into_error()))?;
                 match self.commit_state(commit.number)? {
-                    CommitState::Landed => {
-                        self.staged = StagingState::Nothing;
+                    CommitSequenceState::Landed => {
+                        self.staged = StagedTransactionState::Nothing;
                         Ok(())
                     }
-                    CommitState::Next => Err(self.stage_lost()),
+                    CommitSequenceState::Next => Err(self.stage_lost()),
                 }
             }
         }
     }
 
-    /// Sends changes like [`PgLane::send`], and waits for the answers.
+    /// Sends changes like [`PostgresLaneWriter::send`], and waits for the answers.
     async fn attempt(
         &mut self,
         changes: &ChangeSelection,
         whole: Option<&LaneCommit>,
-        way: WriteMethod,
+        way: RowWriteMethod,
     ) -> Result<(), TransactionFailure> {
         let sent = self.send(changes, whole, way).await?;
         let out_of_sync = sent.out_of_sync;
@@ -371,7 +371,7 @@ impl PgLane {
         &mut self,
         changes: &ChangeSelection,
         whole: Option<&LaneCommit>,
-        way: WriteMethod,
+        way: RowWriteMethod,
     ) -> Result<SentTransaction> {
         let advance = whole.map(|commit| self.advance(commit)).transpose()?;
         let follower = Arc::clone(&self.follower);
@@ -380,7 +380,7 @@ impl PgLane {
         if whole.is_none() {
             sender.control("savepoint driftless").await;
         }
-        let mut sorted = Box::pin(SortedChanges::new(
+        let mut sorted = Box::pin(ChangesByTable::new(
             changes,
             sender.session,
             &follower,
@@ -434,7 +434,7 @@ impl PgLane {
     /// record holds the previous commit number.
     ///
     /// # Errors
-    /// As [`PgLane::commit`]. The transaction that was begun may still be open.
+    /// As [`PostgresLaneWriter::commit`]. The transaction that was begun may still be open.
     pub(crate) async fn send_pipelined(
         &mut self,
         commit: &LaneCommit,
@@ -449,21 +449,21 @@ impl PgLane {
             .as_ref()
             .is_some_and(|session| !session.client.is_closed());
         let is_current = self.generation == self.destination.generation();
-        if !(follows && usable && is_current && self.staged == StagingState::Nothing) {
+        if !(follows && usable && is_current && self.staged == StagedTransactionState::Nothing) {
             return Ok(None);
         }
         self.record_commit(commit);
-        self.send(&commit.changes, Some(commit), WriteMethod::Direct)
+        self.send(&commit.changes, Some(commit), RowWriteMethod::Direct)
             .await
             .map(Some)
     }
 
-    /// Records that `commit`, which [`PgLane::send_pipelined`] has sent, has landed.
+    /// Records that `commit`, which [`PostgresLaneWriter::send_pipelined`] has sent, has landed.
     pub(crate) fn landed(&mut self, commit: &LaneCommit) {
         self.number = commit.number;
     }
 
-    /// Rolls back after a commit from [`PgLane::send_pipelined`] has failed. At this point, all later commits have
+    /// Rolls back after a commit from [`PostgresLaneWriter::send_pipelined`] has failed. At this point, all later commits have
     /// failed too, and their answers were read. Afterwards the session has no open transaction, or is closed.
     pub(crate) async fn clean_up(&mut self, out_of_sync: bool) {
         if out_of_sync {
@@ -481,9 +481,9 @@ impl PgLane {
     async fn another_way(
         &mut self,
         changes: &ChangeSelection,
-        way: WriteMethod,
+        way: RowWriteMethod,
         failure: TransactionFailure,
-    ) -> Result<WriteMethod, TransactionFailure> {
+    ) -> Result<RowWriteMethod, TransactionFailure> {
         match failure {
             TransactionFailure::Conflict(ref error) => {
                 self.way_after_conflict(way, error.tables()).ok_or(failure)
@@ -508,21 +508,25 @@ impl PgLane {
     }
 
     /// Returns the way to try after `way` met a conflict with a unique constraint; `None` if no way is left.
-    fn way_after_conflict(&mut self, way: WriteMethod, tables: &[String]) -> Option<WriteMethod> {
+    fn way_after_conflict(
+        &mut self,
+        way: RowWriteMethod,
+        tables: &[String],
+    ) -> Option<RowWriteMethod> {
         let copied = self.bindings.record_collision();
         match way {
-            WriteMethod::Direct if copied => Some(WriteMethod::Upsert),
-            WriteMethod::Direct | WriteMethod::Upsert => Some(WriteMethod::Replace),
+            RowWriteMethod::Direct if copied => Some(RowWriteMethod::Upsert),
+            RowWriteMethod::Direct | RowWriteMethod::Upsert => Some(RowWriteMethod::Replace),
             // driftless may remove an existing row only if it wrote all rows itself. It may do so only until the copy
             // is consistent. After that, such a conflict means that the source has dropped the constraint.
-            WriteMethod::Replace
+            RowWriteMethod::Replace
                 if !self.foreign
                     && self.is_unsettled(tables)
                     && self.destination.layout == DataLayout::Raw =>
             {
-                Some(WriteMethod::MakeRoom)
+                Some(RowWriteMethod::MakeRoom)
             }
-            WriteMethod::Replace | WriteMethod::MakeRoom => None,
+            RowWriteMethod::Replace | RowWriteMethod::MakeRoom => None,
         }
     }
 
@@ -539,7 +543,7 @@ impl PgLane {
             follows_changes: !self
                 .entries
                 .entries()
-                .any(|(entry, _)| matches!(entry, Walk(WalkId::Clone(_)))),
+                .any(|(entry, _)| matches!(entry, Walk(FullScanId::Clone(_)))),
             out_of_sync: false,
         })
     }
@@ -605,8 +609,8 @@ impl PgLane {
             .pop();
         self.number = unsigned(found.ok_or_else(|| fence::fenced(&self.pipeline, self.lane))?)?;
         match self.commit_state(number)? {
-            CommitState::Landed => Ok(()),
-            CommitState::Next => Err(Error::bug(format!(
+            CommitSequenceState::Landed => Ok(()),
+            CommitSequenceState::Next => Err(Error::bug(format!(
                 "cannot apply commit {number} on lane {} of pipeline {}: the destination refused the number, although \
                  the lane's record expects it",
                 self.lane, self.pipeline
@@ -621,5 +625,5 @@ fn copies_only(commit: &LaneCommit) -> bool {
         && commit
             .upto
             .iter()
-            .all(|(name, _)| matches!(WalkId::of(name), Some(WalkId::Snapshot(_))))
+            .all(|(name, _)| matches!(FullScanId::of(name), Some(FullScanId::Snapshot(_))))
 }

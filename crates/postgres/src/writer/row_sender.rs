@@ -12,17 +12,17 @@ use driftless_core::model::ChangeOp;
 use driftless_core::store::RowStore;
 use futures_util::SinkExt;
 
-use super::binding_cache::TableBindingCache;
-use super::sorted_changes::SortedChanges;
-use super::sql::{self, FeedColumn, StatementInput};
+use super::binding_cache::ColumnMappingCache;
+use super::sorted_changes::ChangesByTable;
+use super::sql::{self, StatementInput, StatementInputColumn};
 use super::statement_pipeline::{StatementPipeline, StatementPurpose, TransactionFailure, start};
-use super::table_binding::TableBinding;
+use super::table_binding::TableColumnMapping;
 use crate::body::ColumnValue;
 use crate::column_arrays::{
     BufferPool, ColumnArray, EncodedParameter, TEXT_OID, ValueEncoding, copy_header, copy_row,
     copy_trailer, copy_value,
 };
-use crate::destination::session::WriterSession;
+use crate::destination::session::DestinationSession;
 use crate::raw::sequences::set_statement;
 use crate::sql_name::TableName;
 
@@ -36,9 +36,9 @@ const COPY_BYTES: usize = 128 << 10;
 /// What a writer needs to send rows.
 pub(crate) struct RowSender<'a> {
     /// The session that sends the rows.
-    pub session: &'a mut WriterSession,
+    pub session: &'a mut DestinationSession,
     /// The cached definitions of the destination's tables.
-    pub bindings: &'a mut TableBindingCache,
+    pub bindings: &'a mut ColumnMappingCache,
     /// The statements that are not answered yet.
     pub pipeline: StatementPipeline,
     /// Buffers for reuse.
@@ -70,7 +70,7 @@ impl RowSender<'_> {
     /// their values from the rows' keys. If `step` is `Patch`, the number of rows is added as the last parameter.
     pub(crate) async fn run(
         &mut self,
-        binding: &TableBinding,
+        binding: &TableColumnMapping,
         columns: &[usize],
         keys: usize,
         rows: &dyn OutgoingRows,
@@ -101,7 +101,7 @@ impl RowSender<'_> {
     /// themselves. See [`RowSender::run`] for `columns` and `keys`.
     pub(crate) fn array_feed<'b>(
         &self,
-        binding: &'b TableBinding,
+        binding: &'b TableColumnMapping,
         columns: &[usize],
         keys: usize,
         rows: &dyn OutgoingRows,
@@ -152,7 +152,7 @@ impl RowSender<'_> {
     /// Sets the sequences that have changed.
     pub(crate) async fn sequences(
         &mut self,
-        sorted: &SortedChanges<'_>,
+        sorted: &ChangesByTable<'_>,
     ) -> Result<(), TransactionFailure> {
         if sorted.sequences.is_empty() {
             return Ok(());
@@ -216,7 +216,7 @@ impl RowSender<'_> {
 
     async fn run_temporary(
         &mut self,
-        binding: &TableBinding,
+        binding: &TableColumnMapping,
         columns: &[usize],
         keys: usize,
         rows: &dyn OutgoingRows,
@@ -224,13 +224,13 @@ impl RowSender<'_> {
         text: &(dyn Fn(&StatementInput<'_>) -> String + Sync),
     ) -> Result<(), TransactionFailure> {
         let forms = binding.forms(columns, keys);
-        let columns: Vec<FeedColumn<'_>> = columns
+        let columns: Vec<StatementInputColumn<'_>> = columns
             .iter()
             .zip(&forms)
             .map(|(&index, &form)| binding.feed_column(index, form))
             .collect();
         // The binary form of type text is the text, so values of both forms fit one COPY.
-        let source = |(i, column): (usize, &FeedColumn<'_>)| match column.form {
+        let source = |(i, column): (usize, &StatementInputColumn<'_>)| match column.form {
             ValueEncoding::Binary => format!("{} as c{i}", column.name),
             ValueEncoding::Text => format!("null::text as c{i}"),
         };

@@ -10,16 +10,16 @@ use std::sync::Arc;
 use driftless_core::error::Result;
 use driftless_core::model::{ChangeOp, ChangeSelection};
 
-use super::binding_cache::TableBindingCache;
-use super::table_binding::TableBinding;
+use super::binding_cache::ColumnMappingCache;
+use super::table_binding::TableColumnMapping;
 use crate::body::{ColumnValue, ColumnValueIter, begin, push};
-use crate::destination::session::WriterSession;
-use crate::raw::schema_follower::SchemaFollower;
+use crate::destination::session::DestinationSession;
+use crate::raw::schema_follower::SchemaCopyingDestination;
 
 /// A commit's changes to one version of a table's definition. The lists hold indexes into the commit's changes.
 pub(crate) struct TableChangeGroup {
     /// How the table's rows are written.
-    pub binding: Arc<TableBinding>,
+    pub binding: Arc<TableColumnMapping>,
     /// Whether all rows of the table are removed first.
     pub clear: bool,
     /// Changes that delete a key.
@@ -35,7 +35,7 @@ pub(crate) struct TableChangeGroup {
 }
 
 /// A commit's changes, sorted by table and by what to do with them.
-pub(crate) struct SortedChanges<'a> {
+pub(crate) struct ChangesByTable<'a> {
     /// The changes, in their original order.
     pub changes: &'a ChangeSelection,
     /// One group per table and definition, in order of appearance.
@@ -46,16 +46,16 @@ pub(crate) struct SortedChanges<'a> {
     pub filled: HashMap<u32, Vec<u8>>,
 }
 
-impl<'a> SortedChanges<'a> {
+impl<'a> ChangesByTable<'a> {
     /// Sorts the changes of a commit.
     ///
     /// # Errors
-    /// Those of [`TableBindingCache::get`].
+    /// Those of [`ColumnMappingCache::get`].
     pub(crate) async fn new(
         changes: &'a ChangeSelection,
-        session: &WriterSession,
-        follower: &SchemaFollower,
-        cache: &mut TableBindingCache,
+        session: &DestinationSession,
+        follower: &SchemaCopyingDestination,
+        cache: &mut ColumnMappingCache,
     ) -> Result<Self> {
         let widened = cache.widened;
         let mut sorted = Self {
@@ -130,7 +130,7 @@ impl<'a> SortedChanges<'a> {
         self.changes.row(index as usize).key
     }
 
-    /// Returns the body of change `index`, including the values that [`SortedChanges::fill`] has added.
+    /// Returns the body of change `index`, including the values that [`ChangesByTable::fill`] has added.
     pub(crate) fn body(&self, index: u32) -> &[u8] {
         match self.filled.get(&index) {
             Some(filled) => filled,
@@ -168,7 +168,7 @@ impl<'a> SortedChanges<'a> {
 }
 
 impl TableChangeGroup {
-    fn new(binding: Arc<TableBinding>) -> Self {
+    fn new(binding: Arc<TableColumnMapping>) -> Self {
         let (deletes, puts, fresh, patches, moved) = Default::default();
         Self {
             binding,

@@ -11,12 +11,12 @@ use crate::column_arrays::ValueEncoding;
 
 /// One column of a feed.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct FeedColumn<'a> {
+pub(crate) struct StatementInputColumn<'a> {
     /// Name of the destination's column, quoted.
     pub name: &'a str,
     /// The column's type without modifier, as `format_type` prints it.
     pub type_sql: &'a str,
-    /// See [`crate::destination::table::TargetColumn::to_enum`].
+    /// See [`crate::destination::table::DestinationColumn::to_enum`].
     pub to_enum: &'a str,
     /// The type's equality operator.
     pub equality: &'a str,
@@ -28,7 +28,7 @@ pub(crate) struct FeedColumn<'a> {
 #[derive(Clone, Debug)]
 pub(crate) struct StatementInput<'a> {
     /// The columns of the rows.
-    pub columns: Vec<FeedColumn<'a>>,
+    pub columns: Vec<StatementInputColumn<'a>>,
     /// The temporary table that holds the rows, quoted; `None` for array parameters.
     pub temporary: Option<&'a str>,
     /// Extra columns for inserts: the quoted name, and the SQL value that every row gets.
@@ -65,7 +65,7 @@ impl StatementInput<'_> {
 
     fn join(&self, columns: Range<usize>) -> String {
         let equal = |i: usize| {
-            let FeedColumn {
+            let StatementInputColumn {
                 name,
                 to_enum,
                 equality,
@@ -259,7 +259,7 @@ mod tests {
     use crate::sql_name;
 
     fn feed(temporary: Option<&str>) -> StatementInput<'_> {
-        let column = |name, type_sql, form| FeedColumn {
+        let column = |name, type_sql, form| StatementInputColumn {
             name,
             type_sql,
             to_enum: "",

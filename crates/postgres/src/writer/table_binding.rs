@@ -1,6 +1,6 @@
 //! Maps each column of a source's table to a column of the destination.
 //!
-//! Columns are matched by name, so their order may differ. Invariant: a [`TableBinding`] exists only if every column of the
+//! Columns are matched by name, so their order may differ. Invariant: a [`TableColumnMapping`] exists only if every column of the
 //! source's shape has a writable column of the same name in the destination.
 
 use std::sync::Arc;
@@ -8,19 +8,19 @@ use std::sync::Arc;
 use driftless_core::error::Result;
 use driftless_core::model::SourceTable;
 
-use super::sql::FeedColumn;
+use super::sql::StatementInputColumn;
 use crate::column_arrays::ValueEncoding;
-use crate::destination::table::{DestinationTable, TargetColumn};
+use crate::destination::table::{DestinationColumn, DestinationTable};
 use crate::raw::add_columns;
-use crate::table_shape::{ColumnShape, TableShape};
+use crate::table_shape::{ColumnDefinition, TableDefinition};
 
 /// Says how rows of a source's table are written to the destination's table.
 #[derive(Debug)]
-pub(crate) struct TableBinding {
+pub(crate) struct TableColumnMapping {
     /// The source's table.
     pub table: Arc<SourceTable>,
     /// The definition of the source's table.
-    pub shape: Arc<TableShape>,
+    pub shape: Arc<TableDefinition>,
     /// The destination's table.
     pub target: Arc<DestinationTable>,
     /// For each column of the source's table, the index of the destination's column in [`DestinationTable::columns`].
@@ -35,7 +35,7 @@ pub(crate) struct TableBinding {
     pub backfills: Vec<(String, String)>,
 }
 
-impl TableBinding {
+impl TableColumnMapping {
     /// Matches a source's table with the destination's table. `latest` is the source's table as it is now, if that is
     /// known.
     ///
@@ -43,16 +43,16 @@ impl TableBinding {
     /// Config if the tables do not fit.
     pub(crate) fn new(
         table: &Arc<SourceTable>,
-        shape: Arc<TableShape>,
+        shape: Arc<TableDefinition>,
         target: Arc<DestinationTable>,
         skip_equal: bool,
-        latest: Option<&TableShape>,
+        latest: Option<&TableDefinition>,
     ) -> Result<Self> {
         let backfills = latest.map_or_else(Vec::new, |latest| {
             add_columns::backfills(&target, &shape, latest)
         });
         target.fit(&shape, &backfills)?;
-        let index = |column: &ColumnShape| {
+        let index = |column: &ColumnDefinition| {
             target
                 .columns
                 .iter()
@@ -81,7 +81,7 @@ impl TableBinding {
     }
 
     /// Returns the destination's column for column `index` of the source's table.
-    pub(crate) fn column(&self, index: usize) -> &TargetColumn {
+    pub(crate) fn column(&self, index: usize) -> &DestinationColumn {
         &self.target.columns[self.map[index]]
     }
 
@@ -126,15 +126,19 @@ impl TableBinding {
     }
 
     /// Describes column `index` of the source's table as an input column of a statement, with values in `form`.
-    pub(crate) fn feed_column(&self, index: usize, form: ValueEncoding) -> FeedColumn<'_> {
-        let TargetColumn {
+    pub(crate) fn feed_column(
+        &self,
+        index: usize,
+        form: ValueEncoding,
+    ) -> StatementInputColumn<'_> {
+        let DestinationColumn {
             quoted,
             type_sql,
             to_enum,
             equality,
             ..
         } = self.column(index);
-        FeedColumn {
+        StatementInputColumn {
             name: quoted,
             type_sql,
             to_enum,

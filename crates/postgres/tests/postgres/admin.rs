@@ -8,7 +8,8 @@ use driftless_core::source::Source as _;
 use driftless_postgres::admin::{head, publication, resume_check, slot, snapshot_position};
 use driftless_postgres::wire::lsn::Lsn;
 use driftless_postgres::{
-    PostgresConnector, PostgresOptions, PostgresSource, ReplicationConn, SessionSettings, TableName,
+    PostgresConnector, PostgresOptions, PostgresSource, ReplicationConnection, SessionSettings,
+    TableName,
 };
 use driftless_testkit::postgres;
 use driftless_testkit::until::{PATIENCE, until};
@@ -64,7 +65,7 @@ impl OneTableDatabase {
         let mut conn = self.endpoint.replication().await.unwrap();
         let identity = head::identify(&mut conn).await.unwrap();
         let ancestors = head::ancestors(&mut conn, identity.timeline).await.unwrap();
-        let server = resume_check::ServerResumeState {
+        let server = resume_check::ServerStateAtResume {
             identity: &identity,
             flushed: head::flushed(&client).await.unwrap(),
             ancestors: &ancestors,
@@ -282,7 +283,7 @@ async fn a_foreign_or_busy_slot_is_refused() {
 }
 
 /// Starts streaming and waits for the server's confirmation.
-async fn start(conn: &mut ReplicationConn, options: &PostgresOptions) {
+async fn start(conn: &mut ReplicationConnection, options: &PostgresOptions) {
     let sql = format!(
         "START_REPLICATION SLOT \"{}\" LOGICAL 0/0 (proto_version '1', publication_names '\"{}\"')",
         options.slot(),
@@ -569,6 +570,7 @@ async fn take_position(
     followed: bool,
 ) -> driftless_core::error::Result<snapshot_position::SnapshotPosition> {
     let mut connections =
-        driftless_postgres::connect::feed_connections::FeedConnections::open(endpoint).await?;
+        driftless_postgres::connect::feed_connections::ChangeFeedConnections::open(endpoint)
+            .await?;
     snapshot_position::snapshot_position(&mut connections, options, tables, followed).await
 }

@@ -5,7 +5,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::time::Duration;
 
 use driftless_core::error::{Error, ErrorKind};
-use driftless_postgres::connect::ConnInfo;
+use driftless_postgres::connect::PostgresConnectionInfo;
 use driftless_postgres::{AuthMode, PostgresConnector, SessionSettings};
 use driftless_testkit::etcd::FaultProxy;
 use driftless_testkit::port;
@@ -14,7 +14,7 @@ use driftless_testkit::postgres_tls::{SECRET, elsewhere, secure, secured};
 
 fn endpoint_in(conn_string: &str, env: &HashMap<&str, String>) -> Result<PostgresConnector, Error> {
     let lookup = |name: &str| env.get(name).cloned();
-    let info = ConnInfo::parse(conn_string, &lookup, &|_| {
+    let info = PostgresConnectionInfo::parse(conn_string, &lookup, &|_| {
         Err(Error::config("no service file"))
     })?;
     Ok(PostgresConnector::from_info(

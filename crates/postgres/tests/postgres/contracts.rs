@@ -3,9 +3,9 @@
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 
-use driftless_postgres::catalog::{CatalogPurpose, TableScope};
-use driftless_postgres::store::PgStore;
-use driftless_postgres::{PgSink, PostgresConnector, PostgresSource};
+use driftless_postgres::catalog::{CatalogReadPurpose, ReplicatedTableScope};
+use driftless_postgres::store::PostgresStore;
+use driftless_postgres::{PostgresConnector, PostgresSink, PostgresSource};
 use driftless_testkit::conformance::{ConformanceRig, RowKind, SourceWrite};
 use driftless_testkit::postgres::{self, PostgresServer};
 
@@ -70,14 +70,18 @@ async fn rig() -> ConformanceRig {
     let source_options = options(source, &from);
     let sink_options = options(sink, &to);
     let endpoint = PostgresConnector::new(&source_options).unwrap();
-    let scope = TableScope::of(&source_options).unwrap();
+    let scope = ReplicatedTableScope::of(&source_options).unwrap();
     ConformanceRig {
         pipeline: driftless_testkit::conformance::pipeline(),
         source: Arc::new(PostgresSource::new(&source_options).unwrap()),
-        store: Arc::new(PgStore::source(&endpoint, scope, CatalogPurpose::Scan)),
-        sink: Arc::new(PgSink::new(&sink_options).unwrap()),
-        control: Some(Arc::new(PgSink::new(&sink_options).unwrap())),
-        sink_store: Arc::new(PgStore::teleport_sink(
+        store: Arc::new(PostgresStore::source(
+            &endpoint,
+            scope,
+            CatalogReadPurpose::Scan,
+        )),
+        sink: Arc::new(PostgresSink::new(&sink_options).unwrap()),
+        control: Some(Arc::new(PostgresSink::new(&sink_options).unwrap())),
+        sink_store: Arc::new(PostgresStore::teleport_sink(
             &PostgresConnector::new(&sink_options).unwrap(),
         )),
         write: Box::new(move |all| run(source, &from, &writes(all))),

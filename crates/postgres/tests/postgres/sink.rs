@@ -7,16 +7,16 @@ use std::time::Duration;
 use driftless_core::error::{Error, ErrorKind};
 use driftless_core::model::{
     ChangeBatch, ChangeOp, ChangeSelection, Checkpoint, DataLayout, FindingSeverity, LaneClaim,
-    LaneCommit, LaneRecord, OwnerId, PartitionId, PipelineId, PipelineScope, Position,
-    PositionStepping, SourceTable,
+    LaneCommit, LaneRecord, OwnerId, PartitionId, PipelineId, Position, PositionDerivation,
+    SourceTable, StoredPipelineSettings,
 };
 use driftless_core::sink::{Sink, SinkWriter};
 use driftless_core::store::RowStore;
-use driftless_postgres::catalog::{self, CatalogPurpose};
+use driftless_postgres::catalog::{self, CatalogReadPurpose};
 use driftless_postgres::check;
-use driftless_postgres::sink::PgSink;
-use driftless_postgres::store::PgStore;
-use driftless_postgres::table_shape::{ColumnShape, TableConstraint, TableShape};
+use driftless_postgres::sink::PostgresSink;
+use driftless_postgres::store::PostgresStore;
+use driftless_postgres::table_shape::{ColumnDefinition, TableConstraint, TableDefinition};
 use driftless_postgres::{PostgresConnector, PostgresOptions, PostgresSource, kv_row};
 use driftless_testkit::postgres::{self, PostgresServer};
 use driftless_testkit::until::{PATIENCE, until};
@@ -34,13 +34,13 @@ fn options(server: &PostgresServer, database: &str, layout: DataLayout) -> Postg
     options
 }
 
-pub(crate) fn raw_sink(server: &PostgresServer, database: &str) -> PgSink {
-    PgSink::new(&options(server, database, DataLayout::Raw)).unwrap()
+pub(crate) fn raw_sink(server: &PostgresServer, database: &str) -> PostgresSink {
+    PostgresSink::new(&options(server, database, DataLayout::Raw)).unwrap()
 }
 
 /// A sink of tables whose values must stay out of the server's log.
-fn secret_sink(server: &PostgresServer, database: &str) -> PgSink {
-    PgSink::new(&PostgresOptions {
+fn secret_sink(server: &PostgresServer, database: &str) -> PostgresSink {
+    PostgresSink::new(&PostgresOptions {
         is_audit: true,
         ..options(server, database, DataLayout::Raw)
     })
@@ -52,7 +52,7 @@ fn claim(lane: u16, lanes: u16, seen_epoch: Option<u64>) -> LaneClaim {
         pipeline: PipelineId::new(PIPELINE),
         lane,
         owner: OwnerId("owner".into()),
-        scope: PipelineScope {
+        scope: StoredPipelineSettings {
             layout: "test".into(),
             extent: "all".into(),
             lanes,
@@ -65,14 +65,14 @@ fn claim(lane: u16, lanes: u16, seen_epoch: Option<u64>) -> LaneClaim {
 }
 
 pub(crate) async fn claimed(
-    sink: &PgSink,
+    sink: &PostgresSink,
     seen_epoch: Option<u64>,
 ) -> (LaneRecord, Box<dyn SinkWriter>) {
     sink.claim(&claim(0, 1, seen_epoch)).await.unwrap()
 }
 
 /// The shape of a table, read with psql. Bodies are text unless `binary` is set.
-fn shape(server: &PostgresServer, database: &str, name: &str, binary: bool) -> TableShape {
+fn shape(server: &PostgresServer, database: &str, name: &str, binary: bool) -> TableDefinition {
     let listed = server.psql(
         database,
         &format!(
@@ -83,21 +83,21 @@ fn shape(server: &PostgresServer, database: &str, name: &str, binary: bool) -> T
              and attgenerated = '' order by attnum"
         ),
     );
-    let mut shape = TableShape {
+    let mut shape = TableDefinition {
         schema: "public".into(),
         name: name.into(),
         binary,
-        ..TableShape::default()
+        ..TableDefinition::default()
     };
     let mut key = Vec::new();
     for (index, line) in listed.lines().enumerate() {
         let fields: Vec<&str> = line.split('|').collect();
-        shape.columns.push(ColumnShape {
+        shape.columns.push(ColumnDefinition {
             name: fields[0].into(),
             type_oid: fields[1].parse().unwrap(),
             type_name: fields[2].into(),
             binary,
-            ..ColumnShape::default()
+            ..ColumnDefinition::default()
         });
         let place: i32 = fields[3].parse().unwrap();
         if place >= 0 {
@@ -119,10 +119,10 @@ pub(crate) async fn recorded_tables(
         tables: vec!["*.*".into()],
         ..options(server, database, DataLayout::Raw)
     };
-    let store = PgStore::source(
+    let store = PostgresStore::source(
         &PostgresConnector::new(&options).unwrap(),
-        catalog::TableScope::of(&options).unwrap(),
-        CatalogPurpose::Scan,
+        catalog::ReplicatedTableScope::of(&options).unwrap(),
+        CatalogReadPurpose::Scan,
     );
     let tables = store
         .with_scripts_of(&PostgresSource::new(&options).unwrap())
@@ -226,7 +226,7 @@ fn partition() -> PartitionId {
 
 fn changes(all: Vec<ScriptedChange>) -> ChangeSelection {
     let mut batch = ChangeBatch::unpooled();
-    batch.begin(&partition(), Position::Start, PositionStepping::Ordinal);
+    batch.begin(&partition(), Position::Start, PositionDerivation::Ordinal);
     for one in &all {
         let table = batch.table(&one.table);
         batch.push_moved(
@@ -394,7 +394,7 @@ async fn answers_in_small_pieces_do_not_block_a_commit() {
     );
     let mut options = pg_options(PIPELINE, through);
     options.layout = DataLayout::Raw;
-    let (_, mut writer) = claimed(&PgSink::new(&options).unwrap(), None).await;
+    let (_, mut writer) = claimed(&PostgresSink::new(&options).unwrap(), None).await;
     let row = [Some("1"), Some("a")];
     let commits = [
         vec![put(&first, &row), put(&other, &row)],
@@ -800,7 +800,7 @@ fn sink_of(
     database: &str,
     role: &str,
     maker: bool,
-) -> (PgSink, PostgresOptions) {
+) -> (PostgresSink, PostgresOptions) {
     server.psql(
         database,
         &format!("create role {role} login password 'planted-role'"),
@@ -819,7 +819,7 @@ fn sink_of(
     );
     let mut options = pg_options(PIPELINE, url);
     options.layout = DataLayout::Raw;
-    (PgSink::new(&options).unwrap(), options)
+    (PostgresSink::new(&options).unwrap(), options)
 }
 
 #[tokio::test]
@@ -1091,9 +1091,12 @@ async fn a_conflict_deletes_only_rows_that_the_source_no_longer_has() {
          insert into u values (1, 'a')",
     );
     let endpoint = PostgresConnector::new(&options(source, &from, DataLayout::Raw)).unwrap();
-    let scope = catalog::TableScope::Raw(vec!["public.u".parse().unwrap()]);
-    let store: Arc<dyn RowStore> =
-        Arc::new(PgStore::source(&endpoint, scope, CatalogPurpose::Scan));
+    let scope = catalog::ReplicatedTableScope::Raw(vec!["public.u".parse().unwrap()]);
+    let store: Arc<dyn RowStore> = Arc::new(PostgresStore::source(
+        &endpoint,
+        scope,
+        CatalogReadPurpose::Scan,
+    ));
     let table = store.tables().await.unwrap().remove(0);
     let row = |id: i32, mail: &str| {
         let key = [&4_u32.to_be_bytes()[..], &id.to_be_bytes()].concat();
@@ -1326,13 +1329,13 @@ async fn a_column_added_at_the_source_is_added_at_the_destination() {
         .await
         .unwrap();
     let mut wider = shape(server, &database, "t", false);
-    let column = |name: &str, type_name: &str, default: Option<&str>| ColumnShape {
+    let column = |name: &str, type_name: &str, default: Option<&str>| ColumnDefinition {
         name: name.into(),
         type_name: type_name.into(),
         default: default.map(str::to_owned),
         older: default.map(str::to_owned),
         not_null: default.is_some(),
-        ..ColumnShape::default()
+        ..ColumnDefinition::default()
     };
     wider.columns.push(column("w", "text", None));
     wider.columns.push(column("n", "integer", Some("5")));
@@ -1361,7 +1364,7 @@ async fn a_column_added_at_the_source_is_added_at_the_destination() {
     );
 
     // The source gave each existing row its own value when it added this column.
-    wider.columns.push(ColumnShape {
+    wider.columns.push(ColumnDefinition {
         older: None,
         ..column("u", "uuid", Some("gen_random_uuid()"))
     });
@@ -1415,10 +1418,10 @@ async fn an_error_for_a_missing_column_contains_its_statement() {
     );
     let (_, mut writer) = claimed(&sink, None).await;
     let mut wider = shape(server, &database, "t", false);
-    wider.columns.push(ColumnShape {
+    wider.columns.push(ColumnDefinition {
         name: "w".into(),
         type_name: "text".into(),
-        ..ColumnShape::default()
+        ..ColumnDefinition::default()
     });
     let one = commit(
         1,
@@ -1556,10 +1559,10 @@ async fn a_renamed_column_is_not_added_and_extra_columns_are_ignored() {
     );
     let (_, mut writer) = claimed(&sink, Some(1)).await;
     sink.prepare(&[renamed.table()], false).await.unwrap();
-    renamed.columns.push(ColumnShape {
+    renamed.columns.push(ColumnDefinition {
         name: "w".into(),
         type_name: "text".into(),
-        ..ColumnShape::default()
+        ..ColumnDefinition::default()
     });
     writer
         .commit(commit(
@@ -1802,7 +1805,7 @@ async fn a_new_teleport_destination_has_teleports_own_schema() {
          CREATE INDEX kv_expires_idx ON kv (expires) WHERE expires IS NOT NULL; \
          ALTER TABLE kv REPLICA IDENTITY FULL",
     );
-    let sink = PgSink::new(&options(server, &ours, DataLayout::Cluster)).unwrap();
+    let sink = PostgresSink::new(&options(server, &ours, DataLayout::Cluster)).unwrap();
     let (_, mut writer) = claimed(&sink, None).await;
     let dump = |database: &str| {
         let output = Command::new(server.bin.join("pg_dump"))
@@ -1892,7 +1895,7 @@ async fn items_stay_out_of_a_server_log_that_shows_parameters() {
         &format!("postgres:{}@", postgres::PASSWORD),
         &format!("{role}:planted-role@"),
     );
-    let sink = PgSink::new(&weak).unwrap();
+    let sink = PostgresSink::new(&weak).unwrap();
     let (_, mut writer) = claimed(&sink, None).await;
     let table = kv_row::shape("public").table();
     let put = |key: &str, value: &[u8]| {
@@ -2059,7 +2062,7 @@ async fn a_hanging_commit_is_ended_before_it_is_sent_again() {
     through.conn_string = through
         .conn_string
         .replace(&format!(":{}/", server.port), &format!(":{port}/"));
-    let sink = PgSink::new(&through).unwrap();
+    let sink = PostgresSink::new(&through).unwrap();
     let (_, mut writer) = claimed(&sink, None).await;
     // Looks up the table before the lock could prevent that.
     writer
@@ -2155,7 +2158,7 @@ async fn missing_tables_are_created_loaded_and_then_indexed() {
          insert into m (email, n) select 'mail' || i, i from generate_series(1, 3000) i",
     );
     let table = recorded_tables(source, &from).await.remove(0);
-    assert!(TableShape::of(&table).unwrap().binary);
+    assert!(TableDefinition::of(&table).unwrap().binary);
     let rows = |condition: &str| -> Vec<ScriptedChange> {
         source.psql(
             &from,
@@ -2234,7 +2237,7 @@ async fn tables_with_arrays_keep_separate_temporary_tables() {
     );
     let tables = recorded_tables(source, &from).await;
     assert!(
-        TableShape::of(&tables[0]).unwrap().binary,
+        TableDefinition::of(&tables[0]).unwrap().binary,
         "this test needs binary bodies: text uses no temporary table"
     );
     let row = |table: &Arc<SourceTable>| -> ScriptedChange {
@@ -2290,7 +2293,7 @@ async fn all_mismatched_tables_are_named_before_any_is_created() {
     assert_eq!(server.psql(&to, "select to_regclass('c') is null"), "t");
 }
 
-async fn keepalives(sink: &PgSink, epoch: u64) {
+async fn keepalives(sink: &PostgresSink, epoch: u64) {
     let pipeline = PipelineId::new(PIPELINE);
     let keepalive = tokio::time::timeout(PATIENCE, sink.keepalive(&pipeline, 0, epoch));
     keepalive

@@ -6,14 +6,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use driftless_core::error::ErrorKind;
-use driftless_core::model::{ChangeBatch, ChangeOp, PartitionId, Position, PositionStepping};
+use driftless_core::model::{ChangeBatch, ChangeOp, PartitionId, Position, PositionDerivation};
 use driftless_core::sink::Sink as _;
 use driftless_core::store::{RowStore, ScanRange};
-use driftless_postgres::catalog::{self, CatalogPurpose, TablePattern, TableScope};
+use driftless_postgres::catalog::{self, CatalogReadPurpose, ReplicatedTableScope, TablePattern};
 use driftless_postgres::raw::sequences::lookup::find_sequences;
-use driftless_postgres::store::PgStore;
-use driftless_postgres::table_shape::{ReplicaIdentity, TableShape};
-use driftless_postgres::{PgSink, PostgresConnector, body, kv_row};
+use driftless_postgres::store::PostgresStore;
+use driftless_postgres::table_shape::{ReplicaIdentity, TableDefinition};
+use driftless_postgres::{PostgresConnector, PostgresSink, body, kv_row};
 use driftless_testkit::postgres::{self, PostgresServer};
 use tokio_postgres::Client;
 
@@ -29,8 +29,8 @@ async fn connect(server: &PostgresServer, database: &str) -> Client {
     client
 }
 
-fn raw(patterns: &[&str]) -> TableScope {
-    TableScope::Raw(
+fn raw(patterns: &[&str]) -> ReplicatedTableScope {
+    ReplicatedTableScope::Raw(
         patterns
             .iter()
             .map(|pattern| pattern.parse::<TablePattern>().unwrap())
@@ -38,9 +38,13 @@ fn raw(patterns: &[&str]) -> TableScope {
     )
 }
 
-async fn shapes(server: &PostgresServer, database: &str, patterns: &[&str]) -> Vec<TableShape> {
+async fn shapes(
+    server: &PostgresServer,
+    database: &str,
+    patterns: &[&str],
+) -> Vec<TableDefinition> {
     let client = connect(server, database).await;
-    catalog::find(&client, &raw(patterns), CatalogPurpose::Scan)
+    catalog::find(&client, &raw(patterns), CatalogReadPurpose::Scan)
         .await
         .unwrap()
         .all()
@@ -161,7 +165,7 @@ async fn values_of_older_rows_in_added_columns_are_read_until_a_rewrite() {
          alter table p add b int; alter table p alter b set default 0; \
          alter table p add c text[] default array['x,y', null]",
     );
-    let older = |shape: &TableShape| -> Vec<Option<String>> {
+    let older = |shape: &TableDefinition| -> Vec<Option<String>> {
         shape.columns.iter().map(|c| c.older.clone()).collect()
     };
     let some = |text: &str| Some(text.to_owned());
@@ -196,7 +200,7 @@ async fn a_new_kv_table_matches_teleports_own() {
     let from = source.database("kv_from");
     let to = sink.database("kv_to");
     source.psql(&from, TELEPORT);
-    let writer = PgSink::new(&pg_options("s", sink.url(&to))).unwrap();
+    let writer = PostgresSink::new(&pg_options("s", sink.url(&to))).unwrap();
     for seen_epoch in [None, Some(1)] {
         claimed(&writer, seen_epoch).await;
     }
@@ -223,8 +227,8 @@ async fn teleports_table_is_found_along_the_search_path() {
     let server = postgres::primary();
     let database = server.database("kv_path");
     let client = connect(server, &database).await;
-    let find = async |need| catalog::find(&client, &TableScope::Teleport, need).await;
-    let error = find(CatalogPurpose::Tail).await.unwrap_err();
+    let find = async |need| catalog::find(&client, &ReplicatedTableScope::Teleport, need).await;
+    let error = find(CatalogReadPurpose::Tail).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Refused);
     assert!(error.to_string().contains("no Teleport backend"), "{error}");
 
@@ -240,7 +244,7 @@ async fn teleports_table_is_found_along_the_search_path() {
         .batch_execute("set search_path to teleport, other")
         .await
         .unwrap();
-    let found = find(CatalogPurpose::Tail).await.unwrap().all().unwrap();
+    let found = find(CatalogReadPurpose::Tail).await.unwrap().all().unwrap();
     assert_eq!(found.len(), 1);
     let shape = &found[0];
     let expected = kv_row::shape("teleport");
@@ -265,7 +269,11 @@ async fn teleports_table_is_found_along_the_search_path() {
         .batch_execute("set search_path to other, teleport")
         .await
         .unwrap();
-    let error = find(CatalogPurpose::Scan).await.unwrap().all().unwrap_err();
+    let error = find(CatalogReadPurpose::Scan)
+        .await
+        .unwrap()
+        .all()
+        .unwrap_err();
     assert!(error.to_string().contains("other.kv"), "{error}");
 }
 
@@ -299,7 +307,7 @@ async fn all_tables_that_cannot_be_replicated_are_refused_at_once() {
     let client = connect(server, &database).await;
     let find =
         async |patterns: &[&str], need| catalog::find(&client, &raw(patterns), need).await.unwrap();
-    let names = |found: &catalog::FoundTables| {
+    let names = |found: &catalog::DiscoveredTables| {
         let tables: Vec<_> = found
             .tables
             .iter()
@@ -312,7 +320,7 @@ async fn all_tables_that_cannot_be_replicated_are_refused_at_once() {
             .collect();
         (tables.join(" "), refused.join(" "))
     };
-    let found = find(&["public.*"], CatalogPurpose::Tail).await;
+    let found = find(&["public.*"], CatalogReadPurpose::Tail).await;
     assert_eq!(
         names(&found),
         (
@@ -333,7 +341,7 @@ async fn all_tables_that_cannot_be_replicated_are_refused_at_once() {
         let words = words.trim_start_matches("public.");
         assert!(error.to_string().contains(words), "{words}: {error}");
     }
-    let found = find(&["public.*"], CatalogPurpose::Scan).await;
+    let found = find(&["public.*"], CatalogReadPurpose::Scan).await;
     assert_eq!(
         names(&found),
         (
@@ -344,7 +352,7 @@ async fn all_tables_that_cannot_be_replicated_are_refused_at_once() {
     // A wildcard skips views and partitions. Named explicitly, they are refused.
     let found = find(
         &["public.seen", "public.parts_1", "public.fine"],
-        CatalogPurpose::Scan,
+        CatalogReadPurpose::Scan,
     )
     .await;
     assert_eq!(
@@ -352,7 +360,7 @@ async fn all_tables_that_cannot_be_replicated_are_refused_at_once() {
         ("fine".into(), "parts_1 seen child".into()),
         "a child table comes with its parent"
     );
-    let error = catalog::find(&client, &raw(&["public.absent"]), CatalogPurpose::Scan)
+    let error = catalog::find(&client, &raw(&["public.absent"]), CatalogReadPurpose::Scan)
         .await
         .unwrap_err();
     assert!(error.to_string().contains("public.absent"), "{error}");
@@ -475,11 +483,11 @@ fn endpoint(server: &PostgresServer, database: &str) -> PostgresConnector {
     PostgresConnector::new(&pg_options("pgstore", server.url(database))).unwrap()
 }
 
-fn raw_source(server: &PostgresServer, database: &str, patterns: &[&str]) -> PgStore {
-    PgStore::source(
+fn raw_source(server: &PostgresServer, database: &str, patterns: &[&str]) -> PostgresStore {
+    PostgresStore::source(
         &endpoint(server, database),
         raw(patterns),
-        CatalogPurpose::Scan,
+        CatalogReadPurpose::Scan,
     )
 }
 
@@ -493,7 +501,7 @@ async fn page(
     batch.begin(
         &PartitionId::new("!snapshot/1"),
         after.clone(),
-        PositionStepping::Key,
+        PositionDerivation::Key,
     );
     store.scan(range, after, batch, fill).await.unwrap()
 }
@@ -652,7 +660,7 @@ async fn every_key_is_scanned_once_for_any_type_and_page_size() {
                 .unwrap();
             for table in store.tables().await.unwrap() {
                 assert_eq!(
-                    TableShape::decode(&table.shape).unwrap().binary,
+                    TableDefinition::decode(&table.shape).unwrap().binary,
                     !forced_text
                 );
             }
@@ -1225,7 +1233,10 @@ async fn a_scanned_row_equals_the_streamed_row_byte_for_byte() {
         );
         let store = raw_source(server, &database, &["public.t"]);
         let table = store.tables().await.unwrap().remove(0);
-        assert_eq!(TableShape::decode(&table.shape).unwrap().binary, binary);
+        assert_eq!(
+            TableDefinition::decode(&table.shape).unwrap().binary,
+            binary
+        );
         let rows = all(&store, 1, 1000).await;
         let body: String = rows
             .values()
@@ -1245,7 +1256,7 @@ async fn a_raw_sink_is_read_with_the_sources_keys_and_formats() {
     let from = source.database("like_from");
     let to = sink.database("like_to");
     let scope = || raw(&["public.*"]);
-    let held = PgStore::raw_sink(&endpoint(sink, &to), &endpoint(source, &from), scope());
+    let held = PostgresStore::raw_sink(&endpoint(sink, &to), &endpoint(source, &from), scope());
     let mood = "create type mood as enum ('a', 'b');";
     let rows = "insert into t (m, id, v) values ('b', -1, array['x', null]), ('a', 2, '{}'), ('b', 3, null)";
     source.psql(
@@ -1280,8 +1291,8 @@ async fn a_raw_sink_is_read_with_the_sources_keys_and_formats() {
         .await
         .unwrap();
     assert_eq!(found.len(), 3);
-    let shape = TableShape::of(&table).unwrap();
-    let like = TableShape::of(&held.tables().await.unwrap()[0]).unwrap();
+    let shape = TableDefinition::of(&table).unwrap();
+    let like = TableDefinition::of(&held.tables().await.unwrap()[0]).unwrap();
     for row in found.rows() {
         let original = &originals[&("public.t".to_owned(), row.key.to_vec())];
         assert!(body::same((&shape, original), (&like, row.body)).unwrap());
@@ -1326,7 +1337,7 @@ async fn rows_read_with_a_newer_column_contain_it() {
 async fn a_missing_teleport_table_at_the_sink_reads_as_empty() {
     let server = postgres::secondary();
     let database = server.database("kv_absent");
-    let store = PgStore::teleport_sink(&endpoint(server, &database));
+    let store = PostgresStore::teleport_sink(&endpoint(server, &database));
     assert!(store.ranges(4).await.unwrap().is_empty());
     let found = store
         .get(

@@ -12,7 +12,7 @@ use driftless_core::source::{ChangeStream, Source};
 use driftless_postgres::PostgresOptions;
 use driftless_postgres::PostgresSource;
 use driftless_postgres::body::{self, ColumnValue, ColumnValueIter};
-use driftless_postgres::table_shape::TableShape;
+use driftless_postgres::table_shape::TableDefinition;
 use driftless_testkit::postgres::{self, PostgresServer};
 use driftless_testkit::until::PATIENCE;
 
@@ -203,7 +203,7 @@ impl StreamFixture {
 
 /// The columns of a body: integers and texts.
 fn values(row: &RowChange<'_>) -> Vec<String> {
-    let shape = TableShape::of(row.table).unwrap();
+    let shape = TableDefinition::of(row.table).unwrap();
     let columns = ColumnValueIter::expect(row.body, shape.columns.len())
         .unwrap()
         .zip(&shape.columns);
@@ -222,7 +222,7 @@ fn values(row: &RowChange<'_>) -> Vec<String> {
 }
 
 fn key(row: &RowChange<'_>, key: &[u8]) -> String {
-    let shape = TableShape::of(row.table).unwrap();
+    let shape = TableDefinition::of(row.table).unwrap();
     let column = |(bytes, index): (Result<&[u8]>, &usize)| match (
         bytes.unwrap(),
         shape.columns[*index].type_oid,
@@ -483,7 +483,7 @@ async fn teleport_rows_have_flat_keys_and_an_unnamed_table() {
             .unwrap();
         for row in batch.rows() {
             assert_eq!(row.table.name, "");
-            assert!(TableShape::of(row.table).unwrap().flat_key);
+            assert!(TableDefinition::of(row.table).unwrap().flat_key);
             seen.push((row.op, String::from_utf8(row.key.to_vec()).unwrap()));
         }
     }
@@ -582,7 +582,7 @@ async fn an_added_column_is_followed_and_a_renamed_one_stops_the_stream() {
     stream.sql("insert into t values (5)");
     let mut from = stream.checkpoint(&stream.points.last().unwrap().0.clone());
     from.advance(
-        &driftless_core::model::CheckpointEntry::Stale("public.t").id(),
+        &driftless_core::model::CheckpointMarker::Stale("public.t").id(),
         &Position::End,
     );
     stream.lines.clear();

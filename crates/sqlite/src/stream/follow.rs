@@ -13,17 +13,19 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use driftless_core::error::{Error, ErrorKind, Result};
-use driftless_core::model::{ChangeBatch, PartitionId, Position, PositionStepping, SourceTable};
+use driftless_core::model::{ChangeBatch, PartitionId, Position, PositionDerivation, SourceTable};
 
 use crate::clock::now;
 use crate::event_table::{
     EventTablePage, {self},
 };
 use crate::file_watcher::{FileId, FileSignature};
-use crate::log_continuity::{EventLogContinuity, EventLogPosition, GAP, LogState, SeenEnd, judge};
+use crate::log_continuity::{
+    EventLogContinuity, EventLogPosition, EventTableState, GAP, LastSeenLogEnd, judge,
+};
 use crate::options::SqliteOptions;
-use crate::reader::{FileReader, ReadTransaction};
-use crate::source::{SourceHandle, partition};
+use crate::reader::{ReadTransaction, SqliteFileReader};
+use crate::source::{SqliteSourceHandle, partition};
 
 /// How often the tail sends its position again while the log is idle. The position contains the time at which the tail
 /// last saw the end of the log. After a restart, only a recent time proves that no event was missed.
@@ -35,8 +37,8 @@ const LOCK_WAIT: Duration = Duration::from_millis(50);
 
 /// Follows the log for one tail.
 pub(crate) struct EventLogFollower {
-    reader: FileReader,
-    shared: SourceHandle,
+    reader: SqliteFileReader,
+    shared: SqliteSourceHandle,
     table: Arc<SourceTable>,
     fill: usize,
     every: Duration,
@@ -62,7 +64,7 @@ pub(crate) struct EventLogFollower {
 impl EventLogFollower {
     pub(crate) fn new(
         options: &SqliteOptions,
-        shared: SourceHandle,
+        shared: SqliteSourceHandle,
         file: FileId,
         generation: u64,
         cursor: EventLogPosition,
@@ -75,7 +77,11 @@ impl EventLogFollower {
             Instant::now().checked_sub(Duration::from_nanos(ago))
         });
         Self {
-            reader: FileReader::new(&options.file(), LOCK_WAIT.min(options.busy_timeout), false),
+            reader: SqliteFileReader::new(
+                &options.file(),
+                LOCK_WAIT.min(options.busy_timeout),
+                false,
+            ),
             shared,
             table: Arc::default(),
             fill,
@@ -96,7 +102,7 @@ impl EventLogFollower {
 
     /// Checks that the log still has every change after the tail's position, and records that position in `shared`.
     /// Fails if a change may be missing.
-    pub(crate) fn check_position(&self, reader: &FileReader) -> Result<()> {
+    pub(crate) fn check_position(&self, reader: &SqliteFileReader) -> Result<()> {
         let (_, verdict) = reader.read("check whether the log can be followed", |view| {
             self.judge(view)
         })?;
@@ -107,7 +113,7 @@ impl EventLogFollower {
         Ok(())
     }
 
-    fn judge(&self, view: &ReadTransaction<'_>) -> Result<(LogState, EventLogContinuity)> {
+    fn judge(&self, view: &ReadTransaction<'_>) -> Result<(EventTableState, EventLogContinuity)> {
         let elapsed = self.looked.map(|at| at.elapsed().as_nanos().cast_signed());
         let state = event_table::log_state(view, &self.cursor, now())?;
         Ok((state, judge(&self.cursor, elapsed, &state)))
@@ -130,7 +136,7 @@ impl EventLogFollower {
             batch.begin(
                 &partition(self.file, self.generation),
                 base.clone(),
-                PositionStepping::Ordinal,
+                PositionDerivation::Ordinal,
             );
             let table = batch.table(&self.table);
             page.rows.push_to(batch, table);
@@ -146,7 +152,7 @@ impl EventLogFollower {
                     batch.begin(
                         &partition(self.file, self.generation),
                         base,
-                        PositionStepping::Ordinal,
+                        PositionDerivation::Ordinal,
                     );
                 }
                 self.resume_at(batch, counter);
@@ -165,7 +171,7 @@ impl EventLogFollower {
     fn note_log_end(&mut self, counter: u32) {
         let last = self.cursor.seen.map_or(i128::MIN, |seen| seen.at);
         let at = now().max(last + i128::from(last != i128::MIN));
-        self.cursor.seen = Some(SeenEnd {
+        self.cursor.seen = Some(LastSeenLogEnd {
             at,
             counter,
             first: self.first,
@@ -188,7 +194,7 @@ impl EventLogFollower {
         batch.begin(
             &partition(self.file, self.generation),
             self.boundary.clone(),
-            PositionStepping::Ordinal,
+            PositionDerivation::Ordinal,
         );
         self.resume_at(batch, counter);
         true
@@ -201,7 +207,7 @@ impl EventLogFollower {
         self.ended = Some((partition(self.file, self.generation), self.boundary.clone()));
         self.generation += 1;
         self.cursor = EventLogPosition {
-            seen: Some(SeenEnd {
+            seen: Some(LastSeenLogEnd {
                 at: now(),
                 counter,
                 first: Some(1),
@@ -215,7 +221,7 @@ impl EventLogFollower {
         batch.begin(
             &partition(self.file, self.generation),
             Position::Start,
-            PositionStepping::Ordinal,
+            PositionDerivation::Ordinal,
         );
         batch.resume_at(self.boundary.clone());
         self.publish();
@@ -256,7 +262,7 @@ impl EventLogFollower {
     /// Looks for changes once, and reads them into `batch`. Returns true if the batch has something to send.
     fn step(&mut self, batch: &mut ChangeBatch) -> Result<bool> {
         if let Some((partition, base)) = self.ended.take() {
-            batch.begin(&partition, base, PositionStepping::Ordinal);
+            batch.begin(&partition, base, PositionDerivation::Ordinal);
             batch.resume_at(Position::End);
             return Ok(true);
         }

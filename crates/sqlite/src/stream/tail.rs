@@ -14,24 +14,24 @@ use driftless_core::model::{ChangeBatch, Checkpoint};
 use driftless_core::source::{BoxedFuture, ChangeStream};
 use tokio::sync::mpsc;
 
-use crate::source::SourceHandle;
+use crate::source::SqliteSourceHandle;
 use crate::stream::follow::EventLogFollower;
 
 /// Delivers the changes of a SQLite backend. A separate thread reads them from the file.
-pub(crate) struct SqliteTail {
+pub(crate) struct SqliteChangeStream {
     pool: BatchPool,
     empty: Sender<ChangeBatch>,
     filled: mpsc::Receiver<Result<ChangeBatch>>,
     /// Whether the reading thread has been given a batch to fill, and has not returned it yet.
     asked: bool,
     stop: Arc<AtomicBool>,
-    shared: SourceHandle,
+    shared: SqliteSourceHandle,
 }
 
-impl SqliteTail {
+impl SqliteChangeStream {
     pub(crate) fn start(
         follower: EventLogFollower,
-        shared: SourceHandle,
+        shared: SqliteSourceHandle,
         pool: &BatchPool,
     ) -> Result<Self> {
         let (empty, asks) = crossbeam_channel::bounded(1);
@@ -72,7 +72,7 @@ fn run(
     }
 }
 
-impl ChangeStream for SqliteTail {
+impl ChangeStream for SqliteChangeStream {
     fn next(&mut self) -> BoxedFuture<'_, ChangeBatch> {
         Box::pin(async move {
             let ended =
@@ -96,7 +96,7 @@ impl ChangeStream for SqliteTail {
     }
 }
 
-impl Drop for SqliteTail {
+impl Drop for SqliteChangeStream {
     fn drop(&mut self) {
         // ORDERING: Relaxed: no other memory depends on the flag.
         self.stop.store(true, Ordering::Relaxed);

@@ -11,12 +11,13 @@ use std::time::Duration;
 use driftless_core::error::ErrorKind;
 use driftless_core::model::{
     BackendItem, ChangeBatch, ChangeOp, ChangeSelection, Checkpoint, LaneClaim, LaneCommit,
-    OwnerId, PartitionId, PipelineId, PipelineScope, Position, PositionStepping, SourceTable,
+    OwnerId, PartitionId, PipelineId, Position, PositionDerivation, SourceTable,
+    StoredPipelineSettings,
 };
 use driftless_core::sink::Sink;
 use driftless_core::store::{RowStore, ScanRange};
 use driftless_sqlite::{
-    JournalMode, SqliteOptions, SqliteRole, SqliteSink, SqliteSource, SqliteStore, body,
+    JournalMode, SqliteOptions, SqlitePipelineSide, SqliteSink, SqliteSource, SqliteStore, body,
 };
 use driftless_testkit::sqlite::{SqliteLockHolder, leave_hot_journal};
 use driftless_testkit::timing::timing;
@@ -68,7 +69,7 @@ impl SqliteFixture {
     }
 
     fn store(&self) -> SqliteStore {
-        SqliteStore::open(&self.options(), SqliteRole::Source).unwrap()
+        SqliteStore::open(&self.options(), SqlitePipelineSide::Source).unwrap()
     }
 
     fn sink(&self) -> SqliteSink {
@@ -173,7 +174,7 @@ async fn scan_all(
             batch.begin(
                 &PartitionId::new(format!("!snapshot/1/{}", range.name)),
                 after.clone(),
-                PositionStepping::Key,
+                PositionDerivation::Key,
             );
             let batch = store.scan(range, &after, batch, fill).await.unwrap();
             all.extend(batch.rows().map(|row| {
@@ -194,7 +195,7 @@ fn claim_of(pipeline: &str, lane: u16, lanes: u16, seen_epoch: Option<u64>) -> L
         pipeline: PipelineId::new(pipeline),
         lane,
         owner: OwnerId("tester".into()),
-        scope: PipelineScope {
+        scope: StoredPipelineSettings {
             layout: "sqlite teleport".into(),
             extent: "all".into(),
             lanes,
@@ -211,7 +212,7 @@ fn changes(all: &[(ChangeOp, &str, &[u8])]) -> ChangeSelection {
     batch.begin(
         &PartitionId::new("p"),
         Position::Start,
-        PositionStepping::Ordinal,
+        PositionDerivation::Ordinal,
     );
     let table = batch.table(&Arc::<SourceTable>::default());
     for (op, key, value) in all {
@@ -311,7 +312,7 @@ fn a_copy_is_identical_even_for_odd_rows() {
         batch.begin(
             &PartitionId::new("!snapshot/1/x"),
             Position::Start,
-            PositionStepping::Key,
+            PositionDerivation::Key,
         );
         let batch = Arc::new(
             store
@@ -347,7 +348,7 @@ fn the_sink_creates_exactly_teleports_schema_and_file_modes() {
         let sink = ours.sink();
         assert!(sink.inspect(&PipelineId::new("s")).await.unwrap().is_none());
         assert!(!ours.dir.exists(), "`inspect` must not create the folder");
-        let store = SqliteStore::open(&ours.options(), SqliteRole::Sink).unwrap();
+        let store = SqliteStore::open(&ours.options(), SqlitePipelineSide::Sink).unwrap();
         assert!(
             store.tables().await.unwrap().is_empty() && store.ranges(4).await.unwrap().is_empty()
         );
@@ -803,7 +804,7 @@ fn a_wrong_path_is_one_clear_error_and_creates_nothing() {
     ] {
         // A file that may appear later is an error only when it is read.
         let read = async {
-            SqliteStore::open(&SqliteOptions::new(&path), SqliteRole::Source)?
+            SqliteStore::open(&SqliteOptions::new(&path), SqlitePipelineSide::Source)?
                 .tables()
                 .await
         };
@@ -821,7 +822,7 @@ fn a_wrong_path_is_one_clear_error_and_creates_nothing() {
     std::fs::write(empty.join("sqlite.db"), "").unwrap();
     let error = runtime()
         .block_on(async {
-            SqliteStore::open(&SqliteOptions::new(&empty), SqliteRole::Source)
+            SqliteStore::open(&SqliteOptions::new(&empty), SqlitePipelineSide::Source)
                 .unwrap()
                 .tables()
                 .await
@@ -903,7 +904,7 @@ fn rig(journal: &str) -> driftless_testkit::conformance::ConformanceRig {
             })
             .unwrap(),
         )),
-        sink_store: Arc::new(SqliteStore::open(&sink.options(), SqliteRole::Sink).unwrap()),
+        sink_store: Arc::new(SqliteStore::open(&sink.options(), SqlitePipelineSide::Sink).unwrap()),
         write: Box::new(move |writes| drop(sqlite3(&file, &teleport_writes(writes)))),
         rows: driftless_testkit::conformance::RowKind::Items,
         held: <[u8]>::to_vec,

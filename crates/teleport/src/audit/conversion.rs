@@ -9,11 +9,13 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use driftless_core::convert::{AuditEventCodec, ConversionResult, RowConverter, UnstorableReason};
+use driftless_core::convert::{
+    AuditEventCodec, RowConversionResult, RowConverter, UnstorableReason,
+};
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{
-    ChangeBatch, ChangeDraft, ChangeEdit, ChangeOp, ChangeSelection, RowChange, SourceTable,
-    UnixMicros,
+    ChangeBatch, ChangeEdit, ChangeOp, ChangeReplacementParts, ChangeSelection, RowChange,
+    SourceTable, UnixMicros,
 };
 
 /// The reasons to skip an event. The converted row of a skipped event has one of these bytes as its body.
@@ -73,7 +75,7 @@ impl AuditEventConverter {
         &self,
         row: RowChange<'_>,
         now: UnixMicros,
-        draft: &mut ChangeDraft,
+        draft: &mut ChangeReplacementParts,
     ) -> Result<ChangeEdit> {
         if row.table.name != self.source.table().name {
             return Ok(ChangeEdit::LeaveOut);
@@ -132,11 +134,11 @@ impl RowConverter for AuditEventConverter {
         row: RowChange<'_>,
         _: UnixMicros,
         _: &mut Vec<u8>,
-    ) -> Result<ConversionResult> {
+    ) -> Result<RowConversionResult> {
         Ok(match (self.left_out(row)?, skipped(row)) {
-            (Some(why), _) => ConversionResult::LeaveOut(why),
-            (None, Some(_)) => ConversionResult::Delete,
-            (None, None) => ConversionResult::AsIs,
+            (Some(why), _) => RowConversionResult::LeaveOut(why),
+            (None, Some(_)) => RowConversionResult::Delete,
+            (None, None) => RowConversionResult::AsIs,
         })
     }
 

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use driftless_core::append_only::{AppendOnly, EventAge};
+use driftless_core::append_only::{AppendOnlyPolicy, EventRetentionStage};
 use driftless_core::convert::AuditEventCodec;
 use driftless_core::model::{AuditEvent, EventRetention, RowChange, SourceTable, UnixMicros};
 
@@ -14,7 +14,7 @@ const CLOCK_SKEW: UnixMicros = 60_000_000;
 const LONGEST_COMPARISON: UnixMicros = 86_400_000_000;
 
 /// One side of an audit pipeline.
-pub struct AuditSide {
+pub struct AuditLogEndpoint {
     /// Reads the side's rows.
     pub events: Arc<dyn AuditEventCodec>,
     /// How long it keeps an event that has no expiry of its own.
@@ -24,9 +24,9 @@ pub struct AuditSide {
 /// The audit log of a pipeline.
 pub struct AuditRetention {
     /// The side that events come from.
-    pub source: AuditSide,
+    pub source: AuditLogEndpoint,
     /// The replica.
-    pub sink: AuditSide,
+    pub sink: AuditLogEndpoint,
     /// Whether the sides have different backends, so that keys are [pairs](super::conversion).
     pub is_converted: bool,
     /// Whether the replica's backend can lose an event at all. Log files only grow.
@@ -34,41 +34,41 @@ pub struct AuditRetention {
 }
 
 impl AuditRetention {
-    fn age_of(&self, event: &AuditEvent, now: UnixMicros) -> EventAge {
-        let expiry = |side: &AuditSide| {
+    fn age_of(&self, event: &AuditEvent, now: UnixMicros) -> EventRetentionStage {
+        let expiry = |side: &AuditLogEndpoint| {
             event
                 .expires
                 .unwrap_or_else(|| end(event.created, side.retention))
         };
 
         if expiry(&self.sink) <= now {
-            EventAge::Expired
+            EventRetentionStage::Expired
         } else if expiry(&self.source) <= now.saturating_add(CLOCK_SKEW) {
-            EventAge::ExpiredAtSource
+            EventRetentionStage::ExpiredAtSource
         } else {
-            EventAge::Current
+            EventRetentionStage::Current
         }
     }
 }
 
-impl AppendOnly for AuditRetention {
+impl AppendOnlyPolicy for AuditRetention {
     fn covers(&self, table: &SourceTable) -> bool {
         table.name == self.source.events.table().name
     }
 
-    fn age(&self, row: RowChange<'_>, now: UnixMicros) -> EventAge {
+    fn age(&self, row: RowChange<'_>, now: UnixMicros) -> EventRetentionStage {
         let key = self.sink_key(row.key);
         match self.sink.events.decode(RowChange { key, ..row }) {
             Some(event) => self.age_of(&event, now),
             // Nothing proves that an unreadable event has expired.
-            None => EventAge::Current,
+            None => EventRetentionStage::Current,
         }
     }
 
     fn is_owed(&self, row: RowChange<'_>, now: UnixMicros) -> bool {
         self.sink.events.decode(row).is_some_and(|event| {
             event.created <= now
-                && self.age_of(&event, now + LONGEST_COMPARISON) == EventAge::Current
+                && self.age_of(&event, now + LONGEST_COMPARISON) == EventRetentionStage::Current
         })
     }
 

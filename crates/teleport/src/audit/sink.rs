@@ -12,9 +12,9 @@ use driftless_core::transform::RowTransform;
 use super::conversion::split;
 
 /// Looks up converted rows in this table of the destination.
-pub struct EventLookup(pub Arc<SourceTable>);
+pub struct AuditEventLookup(pub Arc<SourceTable>);
 
-impl RowTransform for EventLookup {
+impl RowTransform for AuditEventLookup {
     fn rows(&self, _: &mut ChangeBatch) -> Result<()> {
         Ok(())
     }

@@ -28,14 +28,14 @@ const ANNOUNCING: [&str; 7] = [
 pub type RecordingCallback = Arc<dyn Fn(&str) + Send + Sync>;
 
 /// Announces the uploads in the source of an audit pipeline, and converts its events.
-pub struct EventTransform {
+pub struct AuditSourceTransform {
     events: Arc<dyn AuditEventCodec>,
     /// `None` if both sides have the same backend.
     conversion: Option<Arc<AuditEventConverter>>,
     listeners: Mutex<Vec<RecordingCallback>>,
 }
 
-impl EventTransform {
+impl AuditSourceTransform {
     /// Creates the transform. `events` decodes the source's rows.
     pub fn new(
         events: Arc<dyn AuditEventCodec>,
@@ -76,7 +76,7 @@ impl EventTransform {
     }
 }
 
-impl RowTransform for EventTransform {
+impl RowTransform for AuditSourceTransform {
     fn rows(&self, batch: &mut ChangeBatch) -> Result<()> {
         let Some(conversion) = &self.conversion else {
             return Ok(());

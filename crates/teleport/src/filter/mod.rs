@@ -14,7 +14,7 @@
 //! If several rules match a key, the longest prefix wins. `exclude` wins over classes. An `include` prefix wins over a
 //! class only if the prefix covers all of the key's bytes that determine the class.
 //!
-//! All of this is pure, except [`transforms()`] and [`OneWayKeys`].
+//! All of this is pure, except [`transforms()`] and [`PseudonymizedKeyStore`].
 
 mod expression;
 pub mod item_classes;
@@ -33,7 +33,7 @@ use driftless_core::error::{Error, Result};
 use item_classes::ItemClass;
 use json_edit::NotJson;
 use prefix_map::PrefixMap;
-pub use pseudonymized_source::OneWayKeys;
+pub use pseudonymized_source::PseudonymizedKeyStore;
 use pseudonyms::Pseudonymizer;
 use rename::PrefixRenamer;
 use rules::{FilterProfile, FilterRules, NEVER, ValueSubstitution};
@@ -114,7 +114,7 @@ struct MaskedField {
 
 /// What a filter must know about an item's value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ValueRequirement {
+pub enum FilterValueRequirement {
     /// The filter needs no part of the value.
     Nothing,
     /// The filter replaces the whole value, so it needs to know only whether the change includes a value.
@@ -234,14 +234,14 @@ impl ItemFilter {
     }
 
     /// Returns what the filter must know about the value of `key`. Call this only for a key that the filter takes.
-    pub fn needs(&self, key: &[u8]) -> ValueRequirement {
+    pub fn needs(&self, key: &[u8]) -> FilterValueRequirement {
         match self.masks.longest(key) {
-            Some((_, ValueMask::Value(_))) => ValueRequirement::Presence,
-            Some((_, ValueMask::Fields(_))) => ValueRequirement::Value,
+            Some((_, ValueMask::Value(_))) => FilterValueRequirement::Presence,
+            Some((_, ValueMask::Fields(_))) => FilterValueRequirement::Value,
             None if self.pseudonyms.is_some() || self.removed(key).is_some() => {
-                ValueRequirement::Value
+                FilterValueRequirement::Value
             }
-            None => ValueRequirement::Nothing,
+            None => FilterValueRequirement::Nothing,
         }
     }
 

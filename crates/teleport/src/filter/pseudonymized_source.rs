@@ -17,9 +17,9 @@ use driftless_core::transform::RowTransform;
 const PAGE_BYTES: usize = 4 << 20;
 
 /// Shows the rows of a filtered store of one table in the order of their new keys.
-pub struct OneWayKeys;
+pub struct PseudonymizedKeyStore;
 
-impl RowTransform for OneWayKeys {
+impl RowTransform for PseudonymizedKeyStore {
     fn rows(&self, _: &mut ChangeBatch) -> Result<()> {
         Ok(())
     }
@@ -37,7 +37,7 @@ impl RowTransform for OneWayKeys {
         fill_bytes: usize,
     ) -> BoxedFuture<'a, ChangeBatch> {
         Box::pin(async move {
-            let mut first = FirstRows::default();
+            let mut first = SmallestKeyRows::default();
             let mut left_out = 0;
             let mut pages = PageReader::new(store, range, PAGE_BYTES);
             while let Some(page) = pages.next().await? {
@@ -84,14 +84,14 @@ impl RowTransform for OneWayKeys {
 
 /// The rows with the smallest keys, of those that come in any order.
 #[derive(Default)]
-struct FirstRows {
+struct SmallestKeyRows {
     rows: BTreeMap<Vec<u8>, Vec<u8>>,
     bytes: usize,
     /// The smallest key that did not fit.
     end: Option<Vec<u8>>,
 }
 
-impl FirstRows {
+impl SmallestKeyRows {
     fn offer(&mut self, key: &[u8], body: &[u8], max_bytes: usize) {
         if self.end.as_deref().is_some_and(|end| key >= end) {
             return;

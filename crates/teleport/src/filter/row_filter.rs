@@ -11,9 +11,9 @@ use std::sync::Arc;
 
 use driftless_core::convert::ItemBodyEditor;
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{ChangeBatch, ChangeDraft, ChangeEdit, ChangeOp, RowChange};
+use driftless_core::model::{ChangeBatch, ChangeEdit, ChangeOp, ChangeReplacementParts, RowChange};
 
-use super::{ExclusionReason, FilterDecision, ItemFilter, ValueRequirement};
+use super::{ExclusionReason, FilterDecision, FilterValueRequirement, ItemFilter};
 
 /// LIMIT: how many unknown key prefixes, such as `/foo/`, to name in the log. Teleport has about a hundred prefixes.
 pub(super) const FAMILIES: usize = 64;
@@ -29,14 +29,14 @@ pub(super) struct RowFilter {
 
 /// Counts of the changes that were left out, and scratch space.
 #[derive(Debug, Default)]
-pub(super) struct FilterPass {
+pub(super) struct FilterPassCounters {
     pub(super) counts: Vec<(ExclusionReason, u64)>,
     pub(super) families: BTreeSet<String>,
     key: Vec<u8>,
     value: Vec<u8>,
 }
 
-impl FilterPass {
+impl FilterPassCounters {
     fn count(&mut self, why: ExclusionReason, key: &[u8]) {
         match self.counts.iter_mut().find(|(known, _)| *known == why) {
             Some((_, count)) => *count += 1,
@@ -80,8 +80,8 @@ impl RowFilter {
         &self,
         row: RowChange<'_>,
         from_tail: bool,
-        draft: &mut ChangeDraft,
-        pass: &mut FilterPass,
+        draft: &mut ChangeReplacementParts,
+        pass: &mut FilterPassCounters,
     ) -> Result<ChangeEdit> {
         if row.op == ChangeOp::Clear {
             return if self.has_rules {
@@ -134,13 +134,13 @@ impl RowFilter {
         &self,
         row: RowChange<'_>,
         verdict: FilterDecision,
-        pass: &mut FilterPass,
+        pass: &mut FilterPassCounters,
     ) -> Result<Result<bool, ExclusionReason>> {
         let needs = self.filter.needs(row.key);
         if let Some(from) = row.from {
             let plain = |key: &[u8]| {
                 self.filter.verdict(key) == FilterDecision::Take
-                    && self.filter.needs(key) == ValueRequirement::Nothing
+                    && self.filter.needs(key) == FilterValueRequirement::Nothing
             };
             if !(plain(row.key) && plain(from)) {
                 return Err(unknown_row());
@@ -157,13 +157,13 @@ impl RowFilter {
                 Some(false) => {}
             }
         }
-        if needs == ValueRequirement::Nothing {
+        if needs == FilterValueRequirement::Nothing {
             return Ok(Ok(false));
         }
         match self.source.value(row)? {
             Some(value) => Ok(self.filter.mask(row.key, &value, &mut pass.value)),
             // The patch does not change the value, and the sink's row already has the replacement.
-            None if needs == ValueRequirement::Presence => Ok(Ok(false)),
+            None if needs == FilterValueRequirement::Presence => Ok(Ok(false)),
             None => Err(unknown_row()),
         }
     }
@@ -174,8 +174,8 @@ impl RowFilter {
         row: RowChange<'_>,
         renamed: bool,
         masked: bool,
-        draft: &mut ChangeDraft,
-        pass: &mut FilterPass,
+        draft: &mut ChangeReplacementParts,
+        pass: &mut FilterPassCounters,
     ) -> Result<bool> {
         let mut drafted = renamed || masked;
         if drafted {
@@ -194,7 +194,7 @@ impl RowFilter {
     }
 
     /// Returns whether `row`, a row of the sink, could have come through the filter.
-    pub(super) fn holds(&self, row: RowChange<'_>, pass: &mut FilterPass) -> Result<bool> {
+    pub(super) fn holds(&self, row: RowChange<'_>, pass: &mut FilterPassCounters) -> Result<bool> {
         match self.filter.verdict_of_image(row.key, &mut pass.key) {
             None | Some(FilterDecision::Leave(_)) => Ok(false),
             Some(FilterDecision::Take) => Ok(true),

@@ -4,7 +4,7 @@
 use std::borrow::Cow;
 
 use driftless_core::error::ErrorKind;
-use driftless_core::model::{ChangeBatch, PartitionId, Position, PositionStepping, SourceTable};
+use driftless_core::model::{ChangeBatch, PartitionId, Position, PositionDerivation, SourceTable};
 
 use super::super::item_classes::ItemClass;
 use super::super::rules::{FilterProfile, FilterRules, RenameRule, ReplaceRule, ValueSubstitution};
@@ -64,7 +64,7 @@ fn batch(changes: &[Change<'_>]) -> ChangeBatch {
     batch.begin(
         &PartitionId::new("p"),
         Position::Start,
-        PositionStepping::Ordinal,
+        PositionDerivation::Ordinal,
     );
     let table = batch.table(&Arc::new(SourceTable::default()));
     for (op, key, body, from) in changes {
@@ -88,7 +88,7 @@ fn text(bytes: &[u8]) -> String {
 /// Returns what a change becomes: `-` if left out, otherwise operation, key, body and older key.
 fn of(image: &RowFilter, from_tail: bool, change: Change<'_>) -> Result<String> {
     let mut batch = batch(&[change]);
-    let mut pass = FilterPass::default();
+    let mut pass = FilterPassCounters::default();
     batch.edit(|row, draft| image.of(row, from_tail, draft, &mut pass))?;
     let row = batch.row(0);
     if row.is_left_out() {
@@ -304,7 +304,7 @@ fn stream_owns_only_sink_rows_that_its_filter_can_produce() {
         let batch = batch(&[(ChangeOp::Put, key, body, None)]);
         assert_eq!(
             image
-                .holds(batch.row(0), &mut FilterPass::default())
+                .holds(batch.row(0), &mut FilterPassCounters::default())
                 .unwrap(),
             wanted,
             "{key} {body}"
@@ -332,7 +332,7 @@ fn left_out_rows_are_counted_by_reason_without_their_keys() {
         .iter()
         .map(|key| (ChangeOp::Put, *key, "k|n|v", None))
         .collect();
-    let mut pass = FilterPass::default();
+    let mut pass = FilterPassCounters::default();
     batch(&changes)
         .edit(|row, draft| image.of(row, true, draft, &mut pass))
         .unwrap();

@@ -33,7 +33,7 @@ pub struct FilterRules {
     pub rename: Vec<RenameRule>,
     /// Values that are replaced at the sink.
     pub replace: Vec<ReplaceRule>,
-    /// Replaces the names of people. A live source then needs [`super::OneWayKeys`].
+    /// Replaces the names of people. A live source then needs [`super::PseudonymizedKeyStore`].
     pub pseudonyms: Option<Pseudonymizer>,
 }
 

@@ -252,9 +252,9 @@ fn values_are_replaced_whole_or_field_by_field() {
     assert_eq!(masked(&filter, "/a/v/k", "$2a$10$secret").unwrap(), "fixed");
     assert_eq!(masked(&filter, "/a/v/k", "fixed").unwrap(), "fixed");
     for (key, needs) in [
-        ("/a/k", ValueRequirement::Value),
-        ("/a/v/k", ValueRequirement::Presence),
-        ("/b", ValueRequirement::Nothing),
+        ("/a/k", FilterValueRequirement::Value),
+        ("/a/v/k", FilterValueRequirement::Presence),
+        ("/b", FilterValueRequirement::Nothing),
     ] {
         assert_eq!(filter.needs(key.as_bytes()), needs, "{key}");
     }
@@ -271,7 +271,7 @@ fn test_cluster_gets_users_without_credentials() {
     let wanted = r#"{"kind":"user","spec":{"roles":["access"]}}"#;
     assert_eq!(
         plain.needs(b"/web/users/alice/params"),
-        ValueRequirement::Value
+        FilterValueRequirement::Value
     );
     assert_eq!(
         masked(&plain, "/web/users/alice/params", user).unwrap(),
@@ -283,7 +283,7 @@ fn test_cluster_gets_users_without_credentials() {
     );
     assert_eq!(
         plain.needs(b"/roles/access/params"),
-        ValueRequirement::Nothing
+        FilterValueRequirement::Nothing
     );
     let more = filter(FilterRules {
         replace: vec![field("/web/users/", &["kind"], Some("0"))],

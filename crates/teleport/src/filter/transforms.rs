@@ -13,9 +13,9 @@ use driftless_core::telemetry;
 use driftless_core::transform::RowTransform;
 use parking_lot::Mutex;
 
-use super::row_filter::{FAMILIES, FilterPass, RowFilter};
+use super::row_filter::{FAMILIES, FilterPassCounters, RowFilter};
 use super::rules::FilterRules;
-use super::unmatched_fields::MissingFields;
+use super::unmatched_fields::UnmatchedReplaceRules;
 use super::{ExclusionReason, FilterDecision, ItemFilter, range_merge};
 
 /// Returns the transforms of one pipeline: for its source, and for its sink's store. `source` and `sink` read and
@@ -35,7 +35,7 @@ pub fn transforms(
         source,
         sink,
     });
-    let fields = Mutex::new(MissingFields::new(rules));
+    let fields = Mutex::new(UnmatchedReplaceRules::new(rules));
     let source = SourceFilter {
         pipeline: pipeline.to_owned(),
         image: Arc::clone(&image),
@@ -49,7 +49,7 @@ struct SourceFilter {
     pipeline: String,
     image: Arc<RowFilter>,
     logged: Mutex<BTreeSet<String>>,
-    fields: Mutex<MissingFields>,
+    fields: Mutex<UnmatchedReplaceRules>,
 }
 
 impl SourceFilter {
@@ -59,7 +59,7 @@ impl SourceFilter {
             return Ok(());
         }
         self.report_missing_fields(batch);
-        let mut pass = FilterPass::default();
+        let mut pass = FilterPassCounters::default();
         let done = batch.edit(|row, draft| self.image.of(row, from_tail, draft, &mut pass));
         self.report(&pass);
         done
@@ -76,7 +76,7 @@ impl SourceFilter {
             .for_each(|what| telemetry::missing_field(&self.pipeline, what));
     }
 
-    fn report(&self, pass: &FilterPass) {
+    fn report(&self, pass: &FilterPassCounters) {
         let pipeline = &self.pipeline;
         for (why, count) in &pass.counts {
             telemetry::left_out(pipeline, why.name(), *count);
@@ -154,7 +154,7 @@ impl RowTransform for SinkFilter {
         if self.0.passes(batch) {
             return Ok(());
         }
-        let mut pass = FilterPass::default();
+        let mut pass = FilterPassCounters::default();
         batch.edit(|row, _| {
             Ok(if self.0.holds(row, &mut pass)? {
                 ChangeEdit::Keep

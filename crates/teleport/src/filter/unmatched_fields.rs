@@ -9,22 +9,22 @@ use super::json_edit;
 use super::rules::{FilterRules, ValueSubstitution};
 
 /// The rules whose field has not been found yet.
-pub struct MissingFields(Vec<MissingField>);
+pub struct UnmatchedReplaceRules(Vec<UnmatchedReplaceRule>);
 
-struct MissingField {
+struct UnmatchedReplaceRule {
     prefix: String,
     path: Vec<String>,
     has_items: bool,
 }
 
-impl MissingFields {
+impl UnmatchedReplaceRules {
     /// Begins with all rules that name a field.
     pub fn new(rules: &FilterRules) -> Self {
         let fields = rules.replace.iter().filter_map(|rule| {
             let ValueSubstitution::Field { path, .. } = &rule.with else {
                 return None;
             };
-            Some(MissingField {
+            Some(UnmatchedReplaceRule {
                 prefix: rule.prefix.clone(),
                 path: path.clone(),
                 has_items: false,
@@ -50,7 +50,7 @@ impl MissingFields {
 
     /// Describes each rule that has met items, but never its field. Reports a rule only once.
     pub fn take(&mut self) -> Vec<String> {
-        let describe = |MissingField { prefix, path, .. }| {
+        let describe = |UnmatchedReplaceRule { prefix, path, .. }| {
             format!(
                 "`replace` has found the field {:?} in no item under {prefix:?}",
                 path.join(".")

@@ -8,7 +8,7 @@ use serde_json::Value;
 use crate::init::uri::decode;
 
 /// What `init` must know to write the key `backup`.
-pub struct BackupRequest<'a> {
+pub struct InitBackupOptions<'a> {
     /// The bucket or folder.
     pub uri: &'a str,
     /// The age recipient.

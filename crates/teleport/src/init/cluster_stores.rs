@@ -5,7 +5,7 @@ use std::path::Path;
 use driftless_core::error::{Error, Result};
 use driftless_core::yaml::tree::{self, shown};
 
-use crate::init::ordered_settings::OrderedSettings;
+use crate::init::ordered_settings::OrderedYamlMap;
 use crate::init::store_description::{ClusterDataKind, StoreDescription};
 use crate::init::uri::StoreUri;
 use crate::init::{ClusterFileFormat, helm};
@@ -38,7 +38,7 @@ pub(crate) struct TeleportChartValues {
 impl ClusterStores {
     /// Reads a `teleport.yaml` or Helm values. If `format` is given, the text must have that format.
     pub(crate) fn parse(file: &str, text: &str, format: Option<ClusterFileFormat>) -> Result<Self> {
-        let top = OrderedSettings::of(&tree::parse(file, without_empty_end(text))?.value)
+        let top = OrderedYamlMap::of(&tree::parse(file, without_empty_end(text))?.value)
             .unwrap_or_default();
         let (values, wrapper) = helm::values(&top).unzip();
         let is_values = values.is_some();
@@ -85,10 +85,10 @@ impl ClusterStores {
         let folder = folder.trim_end_matches('/');
         Self {
             state: StoreDescription::Sqlite(
-                OrderedSettings::default().set_text("path", format!("{folder}/backend")),
+                OrderedYamlMap::default().set_text("path", format!("{folder}/backend")),
             ),
             audit: vec![StoreDescription::Files(
-                OrderedSettings::default().set_text("data_dir", folder),
+                OrderedYamlMap::default().set_text("data_dir", folder),
             )],
             recordings: StoreDescription::Objects(StoreUri::of_folder(&format!(
                 "{folder}/log/records"
@@ -126,7 +126,7 @@ impl ClusterStores {
     }
 
     /// Reads the keys of a `teleport.yaml`.
-    fn read(config: &OrderedSettings) -> Result<Self> {
+    fn read(config: &OrderedYamlMap) -> Result<Self> {
         let teleport = config.section("teleport")?;
         let data_dir = teleport
             .text("data_dir")?
@@ -179,7 +179,7 @@ impl ClusterStores {
 }
 
 /// Reads a `teleport.yaml`. Fails for the file of an agent or a proxy, which names no backend of the cluster.
-fn auth_server(top: &OrderedSettings) -> Result<ClusterStores> {
+fn auth_server(top: &OrderedYamlMap) -> Result<ClusterStores> {
     let auth = top.section("auth_service")?;
     let is_off = auth.get("enabled").is_none()
         || auth

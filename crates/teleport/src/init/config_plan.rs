@@ -7,7 +7,7 @@ use driftless_core::model::EventRetention;
 
 use super::store_description::ACTIVE_ACTIVE;
 use crate::init::cluster_stores::ClusterStores;
-use crate::init::ordered_settings::OrderedSettings;
+use crate::init::ordered_settings::OrderedYamlMap;
 use crate::init::store_description::{ClusterDataKind, NEW_TABLE, RETENTION, StoreDescription};
 use crate::init::{InitRequest, other_region};
 
@@ -113,7 +113,7 @@ impl ConfigPlan {
         let default_region = region
             .as_ref()
             .or(standby.and_then(|standby| standby.region.as_ref()));
-        let storage = OrderedSettings::default()
+        let storage = OrderedYamlMap::default()
             .set_text("region", default_region.cloned().unwrap_or_default());
         let option = |part, uri: &str| from_option(part, uri, &storage);
         let mut plan = Self {
@@ -163,7 +163,7 @@ impl ConfigPlan {
             .flat_map(|standby| &standby.audit)
             .map(|log| match log.data_dir() {
                 Some(folder) if keeps_uris => StoreDescription::Files(
-                    OrderedSettings::default().set_text("path", format!("{folder}/log")),
+                    OrderedYamlMap::default().set_text("path", format!("{folder}/log")),
                 ),
                 _ => log.clone(),
             });
@@ -357,7 +357,7 @@ fn forms(layout: &str) -> &'static str {
 pub(super) fn from_option(
     part: ClusterDataKind,
     uri: &str,
-    storage: &OrderedSettings,
+    storage: &OrderedYamlMap,
 ) -> Result<StoreDescription> {
     let store = StoreDescription::parse(part, uri, storage).and_then(|store| match (store, part) {
         (StoreDescription::Unsupported(_), ClusterDataKind::State) => Err(Error::config(format!(
@@ -393,7 +393,7 @@ fn inherit(dst: StoreDescription, src: &StoreDescription) -> StoreDescription {
         | StoreDescription::Firestore(keys)
         | StoreDescription::Postgres(keys) => keys,
         // Teleport never removes a log file.
-        StoreDescription::Files(_) => &OrderedSettings::default().set_text(RETENTION, "forever"),
+        StoreDescription::Files(_) => &OrderedYamlMap::default().set_text(RETENTION, "forever"),
         _ => return dst,
     };
     let inherited = src.only(&[NEW_TABLE, &[RETENTION]].concat());

@@ -11,9 +11,9 @@ use driftless_core::yaml::tree::{YamlNode, YamlValue};
 use driftless_core::yaml::write::{is_unprintable, line};
 
 use crate::init::config_plan::{BackupOnlyPipeline, ConfigPlan, PlannedPipeline};
-use crate::init::ordered_settings::OrderedSettings;
+use crate::init::ordered_settings::OrderedYamlMap;
 use crate::init::store_description::{ClusterDataKind, NEW_TABLE, RETENTION, StoreDescription};
-use crate::init::{BackupRequest, InitOutput, InitRequest};
+use crate::init::{InitBackupOptions, InitOutput, InitRequest};
 
 /// The keys that driftless needs to reach a store, for each type. All other keys matter only to Teleport.
 const DYNAMODB: &[&str] = &[
@@ -192,15 +192,18 @@ pub(super) fn write(
 }
 
 /// Returns a section of a pipeline.
-fn section(name: &str, keys: &OrderedSettings) -> String {
+fn section(name: &str, keys: &OrderedYamlMap) -> String {
     keys.iter()
         .fold(format!("    {name}:\n"), |text, (key, value)| {
             text + "      " + &line(key, &literal(value))
         })
 }
 
-fn backup(BackupRequest { uri, recipient, .. }: &BackupRequest<'_>, files: &[PathBuf]) -> String {
-    let keys = OrderedSettings::default()
+fn backup(
+    InitBackupOptions { uri, recipient, .. }: &InitBackupOptions<'_>,
+    files: &[PathBuf],
+) -> String {
+    let keys = OrderedYamlMap::default()
         .set_text("uri", *uri)
         .set_texts("recipients", [(*recipient).to_owned()]);
     let keys = keys.set_texts("files", files.iter().map(|file| file.display().to_string()));
@@ -228,7 +231,7 @@ pub(super) fn store_of(uri: &str, dataset: DatasetKind) -> Result<StoreDescripti
             ClusterDataKind::State
         },
         uri,
-        &OrderedSettings::default(),
+        &OrderedYamlMap::default(),
     )?;
     if matches!(
         store,
@@ -248,7 +251,7 @@ pub(super) fn store_of(uri: &str, dataset: DatasetKind) -> Result<StoreDescripti
 
 /// As [`side_of`], for the audit log that an auth server keeps in its `data_dir`.
 pub fn default_log_of(data_dir: &Path) -> YamlNode {
-    let keys = OrderedSettings::default().set_text("data_dir", data_dir.display().to_string());
+    let keys = OrderedYamlMap::default().set_text("data_dir", data_dir.display().to_string());
     destination(&StoreDescription::Files(keys), DatasetKind::Audit)
 }
 
@@ -256,18 +259,18 @@ fn destination(store: &StoreDescription, dataset: DatasetKind) -> YamlNode {
     let dst = side_keys(store, dataset).into_value();
     YamlNode {
         line: 0,
-        value: OrderedSettings::default().set("dst", dst).into_value(),
+        value: OrderedYamlMap::default().set("dst", dst).into_value(),
     }
 }
 
 /// Returns the keys of a side that holds `dataset` in `store`.
-pub(super) fn side_keys(store: &StoreDescription, dataset: DatasetKind) -> OrderedSettings {
+pub(super) fn side_keys(store: &StoreDescription, dataset: DatasetKind) -> OrderedYamlMap {
     let layout = match dataset {
         DatasetKind::Cluster => "teleport",
         DatasetKind::Audit => "audit",
         DatasetKind::Raw => "raw",
     };
-    let side = OrderedSettings::default().set_text("layout", layout);
+    let side = OrderedYamlMap::default().set_text("layout", layout);
     keys(store, NEW_TABLE)
         .iter()
         .fold(side, |side, (key, value)| side.set(key, literal(value)))
@@ -309,7 +312,7 @@ pub(super) fn has_password(plan: &ConfigPlan) -> bool {
 }
 
 /// Returns the keys of `src` and `dst`.
-fn sides(pipeline: &PlannedPipeline) -> [(&'static str, OrderedSettings); 2] {
+fn sides(pipeline: &PlannedPipeline) -> [(&'static str, OrderedYamlMap); 2] {
     [
         ("src", &pipeline.src, &[][..]),
         ("dst", &pipeline.dst, NEW_TABLE),
@@ -344,7 +347,7 @@ fn sides(pipeline: &PlannedPipeline) -> [(&'static str, OrderedSettings); 2] {
 }
 
 /// Returns the keys that reach a store, and those of `more` that a table has.
-fn keys(store: &StoreDescription, more: &[&str]) -> OrderedSettings {
+fn keys(store: &StoreDescription, more: &[&str]) -> OrderedYamlMap {
     let (backend, keys) = match store {
         StoreDescription::DynamoDb(keys) => (
             "dynamodb",
@@ -362,21 +365,21 @@ fn keys(store: &StoreDescription, more: &[&str]) -> OrderedSettings {
             }
             (
                 "objects",
-                OrderedSettings::default().set_text("uri", uri.to_string()),
+                OrderedYamlMap::default().set_text("uri", uri.to_string()),
             )
         }
         StoreDescription::Athena { .. } | StoreDescription::Unsupported(_) => {
             unreachable!("a plan copies only databases and objects")
         }
     };
-    OrderedSettings::default()
+    OrderedYamlMap::default()
         .set_text("type", backend)
         .merge(keys)
 }
 
 /// Adapts `endpoint` to driftless, which is stricter than Teleport. Adds `https://` if the endpoint has no scheme. Sets
 /// `insecure: true` if the endpoint is unencrypted.
-fn with_scheme(keys: &OrderedSettings) -> OrderedSettings {
+fn with_scheme(keys: &OrderedYamlMap) -> OrderedYamlMap {
     match keys.str("endpoint") {
         Some(host) if !host.contains("://") => {
             keys.clone().set_text("endpoint", format!("https://{host}"))
@@ -386,7 +389,7 @@ fn with_scheme(keys: &OrderedSettings) -> OrderedSettings {
     }
 }
 
-fn is_unencrypted(keys: &OrderedSettings) -> bool {
+fn is_unencrypted(keys: &OrderedYamlMap) -> bool {
     let host = keys
         .str("endpoint")
         .and_then(|endpoint| endpoint.strip_prefix("http://"));

@@ -8,7 +8,7 @@ use driftless_core::yaml::{edit, tree};
 use serde_json::Value;
 
 use crate::init::helm;
-use crate::init::ordered_settings::OrderedSettings;
+use crate::init::ordered_settings::OrderedYamlMap;
 
 /// The keys with which a release takes values from elsewhere: Flux's first, then Argo CD's.
 const OTHER_SOURCES: [&str; 5] = [
@@ -42,7 +42,7 @@ pub(super) fn values(file: &str, text: &str) -> Result<Option<String>> {
             Value::Object(values) if !values.is_empty() => edit::document(values),
             _ => continue,
         };
-        let top = OrderedSettings::of(&tree::parse(file, &text)?.value).unwrap_or_default();
+        let top = OrderedYamlMap::of(&tree::parse(file, &text)?.value).unwrap_or_default();
         if helm::values(&top).is_some() {
             of_teleport.push((release, text));
         }

@@ -5,7 +5,7 @@
 use driftless_core::error::{Error, Result};
 use driftless_core::yaml::tree::YamlValue;
 
-use crate::init::ordered_settings::OrderedSettings;
+use crate::init::ordered_settings::OrderedYamlMap;
 use crate::init::uri::encode;
 
 /// The settings for auto scaling, as pairs: the chart's key in `aws:`, and Teleport's key in `storage:`.
@@ -47,11 +47,11 @@ const AUTH_SERVICE: [(&str, &str); 12] = [
 ];
 
 /// Returns the chart's values as its auth servers see them, and the key under which a wrapper chart has them.
-pub(super) fn values(top: &OrderedSettings) -> Option<(OrderedSettings, Option<&str>)> {
-    let has = |keys: &OrderedSettings, names: &[&str]| names.iter().any(|name| keys.has(name));
+pub(super) fn values(top: &OrderedYamlMap) -> Option<(OrderedYamlMap, Option<&str>)> {
+    let has = |keys: &OrderedYamlMap, names: &[&str]| names.iter().any(|name| keys.has(name));
     let mut children = top
         .iter()
-        .filter_map(|(name, value)| Some((OrderedSettings::of(value)?, Some(name))));
+        .filter_map(|(name, value)| Some((OrderedYamlMap::of(value)?, Some(name))));
     let is_top = has(top, &["chartMode", "clusterName", "auth", "teleportConfig"]);
     let wrapped = children.find(|(keys, name)| {
         *name == Some("teleport-cluster") || (!is_top && has(keys, &["chartMode", "clusterName"]))
@@ -62,7 +62,7 @@ pub(super) fn values(top: &OrderedSettings) -> Option<(OrderedSettings, Option<&
 }
 
 /// Returns the keys of `teleport.yaml` that matter in a failover. Of the chart's defaults, it has only the storage's.
-pub(super) fn config(values: &OrderedSettings) -> Result<OrderedSettings> {
+pub(super) fn config(values: &OrderedYamlMap) -> Result<OrderedYamlMap> {
     let mode = values
         .text("chartMode")?
         .unwrap_or_else(|| "standalone".to_owned());
@@ -74,7 +74,7 @@ pub(super) fn config(values: &OrderedSettings) -> Result<OrderedSettings> {
         "aws" => aws(&cloud)?,
         "gcp" => gcp(&cloud)?,
         "azure" => azure(&cloud)?,
-        "standalone" => OrderedSettings::default(),
+        "standalone" => OrderedYamlMap::default(),
         "scratch" => return values.section("teleportConfig"),
         _ => {
             return Err(Error::config(
@@ -82,7 +82,7 @@ pub(super) fn config(values: &OrderedSettings) -> Result<OrderedSettings> {
             ));
         }
     };
-    let mut config = OrderedSettings::default().set_at("teleport.storage", storage.into_value());
+    let mut config = OrderedYamlMap::default().set_at("teleport.storage", storage.into_value());
     for (from, to) in AUTH_SERVICE {
         let (keys, from) = match from.split_once('.') {
             Some((section, key)) => (values.section(section)?, key),
@@ -98,7 +98,7 @@ pub(super) fn config(values: &OrderedSettings) -> Result<OrderedSettings> {
 /// The values in `aws:`, `gcp:` or `azure:`.
 struct ChartCloudValues<'a> {
     name: &'a str,
-    keys: OrderedSettings,
+    keys: OrderedYamlMap,
 }
 
 impl ChartCloudValues<'_> {
@@ -113,24 +113,19 @@ impl ChartCloudValues<'_> {
     }
 
     /// Returns the keys of `storage:` that set the backend type, the audit event URIs and the recordings URI.
-    fn storage(
-        &self,
-        backend: &str,
-        mut audit: Vec<String>,
-        recordings: String,
-    ) -> OrderedSettings {
+    fn storage(&self, backend: &str, mut audit: Vec<String>, recordings: String) -> OrderedYamlMap {
         audit.extend(
             self.keys
                 .get("auditLogMirrorOnStdout")
                 .map(|_| "stdout://".to_owned()),
         );
-        let keys = OrderedSettings::default().set_text("type", backend);
+        let keys = OrderedYamlMap::default().set_text("type", backend);
         keys.set_texts("audit_events_uri", audit)
             .set_text("audit_sessions_uri", recordings)
     }
 }
 
-fn aws(aws: &ChartCloudValues<'_>) -> Result<OrderedSettings> {
+fn aws(aws: &ChartCloudValues<'_>) -> Result<OrderedYamlMap> {
     let region = aws.required("region")?;
     let backend_table = aws.required("backendTable")?;
     let audit = match (aws.keys.text("auditLogTable")?, aws.keys.text("athenaURL")?) {
@@ -168,7 +163,7 @@ fn aws(aws: &ChartCloudValues<'_>) -> Result<OrderedSettings> {
     Ok(values.fold(storage, |storage, (key, value)| storage.set(key, value)))
 }
 
-fn gcp(gcp: &ChartCloudValues<'_>) -> Result<OrderedSettings> {
+fn gcp(gcp: &ChartCloudValues<'_>) -> Result<OrderedYamlMap> {
     // The chart mounts a secret with credentials, unless the secret's name is set to "".
     let has_secret =
         !gcp.keys.has("credentialSecretName") || gcp.keys.get("credentialSecretName").is_some();
@@ -196,7 +191,7 @@ fn gcp(gcp: &ChartCloudValues<'_>) -> Result<OrderedSettings> {
     }))
 }
 
-fn azure(azure: &ChartCloudValues<'_>) -> Result<OrderedSettings> {
+fn azure(azure: &ChartCloudValues<'_>) -> Result<OrderedYamlMap> {
     let user = encode(&azure.required("databaseUser")?);
     let host = azure.required("databaseHost")?;
     let database = |key, default: &str| {

@@ -26,11 +26,11 @@ use config_plan::{BackupOnlyPipeline, ConfigPlan, PlannedPipeline, StandbyLocati
 use driftless_core::error::{Error, Result};
 use driftless_core::yaml::variable_expansion::read_text;
 
-pub use self::backup_files::BackupRequest;
+pub use self::backup_files::InitBackupOptions;
 pub use self::config_text::{default_log_of, side_of};
-pub use self::restored_config::{RestoredStores, SavedConfig, below};
+pub use self::restored_config::{BackedUpTeleportConfig, RestoredStores, below};
 pub use self::store_description::{ACTIVE_ACTIVE, NEW_TABLE};
-pub use self::uri_side::UriSide;
+pub use self::uri_side::UriEndpoint;
 
 /// The format of a file that describes a cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -58,7 +58,7 @@ pub struct InitRequest<'a> {
     /// The container image of driftless, with which the standby's Helm values run `gate`.
     pub gate_image: Option<&'a str>,
     /// Where to back up the cluster.
-    pub backup: Option<BackupRequest<'a>>,
+    pub backup: Option<InitBackupOptions<'a>>,
 }
 
 /// The result of `init`.

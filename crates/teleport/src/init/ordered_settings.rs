@@ -7,9 +7,9 @@ use driftless_core::yaml::tree::{YamlKey, YamlNode, YamlValue};
 
 /// Keys with their values, in the order in which they were first set. The values may be passwords.
 #[derive(Clone, Default)]
-pub(crate) struct OrderedSettings(Vec<(String, YamlValue)>);
+pub(crate) struct OrderedYamlMap(Vec<(String, YamlValue)>);
 
-impl OrderedSettings {
+impl OrderedYamlMap {
     /// Returns the keys of a map, or `None` if the value is not a map.
     pub(crate) fn of(value: &YamlValue) -> Option<Self> {
         let YamlValue::Map(entries) = value else {

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use super::backup_files::{candidates, paths_in};
 use super::cluster_stores::ClusterStores;
 use super::config_plan::{ConfigPlan, PlannedPipeline, from_option};
-use super::ordered_settings::OrderedSettings;
+use super::ordered_settings::OrderedYamlMap;
 use super::store_description::ClusterDataKind;
 use super::uri::{StoreUri, decode};
 use super::{ClusterFileFormat, standby_file};
@@ -18,7 +18,7 @@ use super::{ClusterFileFormat, standby_file};
 const FILE: &str = "teleport.yaml";
 
 /// The `teleport.yaml` of an auth server, among the files of a backup.
-pub struct SavedConfig {
+pub struct BackedUpTeleportConfig {
     text: String,
     cluster: ClusterStores,
 }
@@ -39,7 +39,7 @@ pub struct RestoredStores<'a> {
     pub is_rest_local: bool,
 }
 
-impl SavedConfig {
+impl BackedUpTeleportConfig {
     /// Returns `None` for any other file.
     pub fn parse(contents: &[u8]) -> Option<Self> {
         let text = std::str::from_utf8(contents).ok()?;
@@ -96,11 +96,7 @@ impl SavedConfig {
             part: ClusterDataKind::State,
             layout: "teleport",
             src: cluster.state.clone(),
-            dst: from_option(
-                ClusterDataKind::State,
-                to.state,
-                &OrderedSettings::default(),
-            )?,
+            dst: from_option(ClusterDataKind::State, to.state, &OrderedYamlMap::default())?,
             notes: Vec::new(),
         });
         (text, _) = standby_file::write(FILE, &text, &cluster, &plan, None)?;

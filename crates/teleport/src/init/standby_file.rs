@@ -34,7 +34,7 @@ const ETCD: [&str; 5] = [
 ];
 
 /// The text of a cluster's file, while it becomes the standby's.
-struct StandbyFileDraft<'a> {
+struct StandbyConfigDraft<'a> {
     file: &'a str,
     text: String,
     cluster: &'a ClusterStores,
@@ -60,7 +60,7 @@ pub(super) fn write(
             StoreDescription::Objects(uri) => uri.parameters().str("region").map(str::to_owned),
             _ => None,
         });
-    let mut draft = StandbyFileDraft {
+    let mut draft = StandbyConfigDraft {
         file,
         text: without_empty_end(text).to_owned(),
         cluster,
@@ -82,7 +82,7 @@ pub(super) fn write(
     Ok((draft.text, draft.notes))
 }
 
-impl<'a> StandbyFileDraft<'a> {
+impl<'a> StandbyConfigDraft<'a> {
     /// State and events may share a collection, and so an address.
     fn replica(
         &self,

@@ -5,7 +5,7 @@ use std::fmt;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::EventRetention;
 
-use crate::init::ordered_settings::OrderedSettings;
+use crate::init::ordered_settings::OrderedYamlMap;
 use crate::init::uri::{StoreUri, decode};
 
 /// The keys of `storage:` that say how to create a DynamoDB table.
@@ -69,13 +69,13 @@ impl fmt::Display for ClusterDataKind {
 /// A store. A database is described by the same YAML keys as in Teleport's `storage:`.
 #[derive(Clone)]
 pub(crate) enum StoreDescription {
-    DynamoDb(OrderedSettings),
-    Firestore(OrderedSettings),
-    Postgres(OrderedSettings),
-    Etcd(OrderedSettings),
-    Sqlite(OrderedSettings),
+    DynamoDb(OrderedYamlMap),
+    Firestore(OrderedYamlMap),
+    Postgres(OrderedYamlMap),
+    Etcd(OrderedYamlMap),
+    Sqlite(OrderedYamlMap),
     /// Audit log files: in `log` of `data_dir`, or in `path`.
-    Files(OrderedSettings),
+    Files(OrderedYamlMap),
     /// A bucket or a folder.
     Objects(StoreUri),
     Athena {
@@ -91,7 +91,7 @@ impl StoreDescription {
     pub(crate) fn parse(
         part: ClusterDataKind,
         text: &str,
-        storage: &OrderedSettings,
+        storage: &OrderedYamlMap,
     ) -> Result<Self> {
         let uri = StoreUri::parse(text)?;
         let parameters = uri.parameters();
@@ -125,7 +125,7 @@ impl StoreDescription {
                 ));
             }
             (ClusterDataKind::State, "sqlite") => {
-                Self::Sqlite(OrderedSettings::default().set_text("path", decode(&uri.path)))
+                Self::Sqlite(OrderedYamlMap::default().set_text("path", decode(&uri.path)))
             }
             (ClusterDataKind::State, "etcd") => {
                 let prefix = if uri.path.is_empty() {
@@ -154,7 +154,7 @@ impl StoreDescription {
                 }
             }
             (ClusterDataKind::Audit, "file") => {
-                Self::Files(OrderedSettings::default().set_text("path", decode(&uri.path)))
+                Self::Files(OrderedYamlMap::default().set_text("path", decode(&uri.path)))
             }
             (ClusterDataKind::Recordings, "file" | "s3" | "gs" | "azblob" | "azblob-http") => {
                 Self::Objects(with_region(uri, storage.str("region")))
@@ -207,7 +207,7 @@ impl StoreDescription {
 
     /// Returns the type of store, and the values that distinguish it from other stores of that type.
     pub(crate) fn address(&self) -> (&str, Vec<String>) {
-        let values = |keys: &OrderedSettings, names: &[&str]| -> Vec<String> {
+        let values = |keys: &OrderedYamlMap, names: &[&str]| -> Vec<String> {
             names
                 .iter()
                 .flat_map(|name| keys.texts(name).unwrap_or_default())
@@ -287,7 +287,7 @@ fn firestore(uri: &StoreUri) -> Result<StoreDescription> {
         .map(|(key, name)| (key, parameters.str(name)))
         .into_iter()
         .chain([retention]);
-    let keys = OrderedSettings::default().set_text("collection_name", &uri.host);
+    let keys = OrderedYamlMap::default().set_text("collection_name", &uri.host);
     Ok(StoreDescription::Firestore(
         all.filter_map(|(key, text)| Some((key, text?)))
             .fold(keys, |keys, (key, text)| keys.set_text(key, text)),

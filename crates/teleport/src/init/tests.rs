@@ -4,7 +4,7 @@ use driftless_core::yaml::ProcessEnvironment;
 use driftless_core::yaml::tree::{self, YamlValue};
 use driftless_core::yaml::variable_expansion::expand;
 use driftless_core::yaml::write::map;
-use ordered_settings::OrderedSettings;
+use ordered_settings::OrderedYamlMap;
 
 use super::*;
 
@@ -67,7 +67,7 @@ fn try_init(cluster: &str, to: &str, options: &[(&str, &str)]) -> Result<InitOut
 
 /// Returns each pipeline of a configuration as a map.
 fn pipelines(written: &InitOutput) -> Vec<YamlValue> {
-    let top = OrderedSettings::of(&tree::parse("output", &written.text).unwrap().value).unwrap();
+    let top = OrderedYamlMap::of(&tree::parse("output", &written.text).unwrap().value).unwrap();
     assert_eq!(
         top.iter().map(|(key, _)| key).collect::<Vec<_>>(),
         ["state_dir", "pipelines"]
@@ -386,7 +386,7 @@ fn hostile_values_stay_values() {
         "type: postgresql, conn_string: {hostile}, auth_mode: {{{hostile}: 1}}"
     ));
     let written = try_init(&cluster, "/mnt/${HOME}\n", &[]).unwrap();
-    let state = OrderedSettings::of(&pipelines(&written)[0]).unwrap();
+    let state = OrderedYamlMap::of(&pipelines(&written)[0]).unwrap();
     assert_eq!(
         state.iter().map(|(key, _)| key).collect::<Vec<_>>(),
         ["name", "src", "dst"]

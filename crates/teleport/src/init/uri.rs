@@ -6,7 +6,7 @@ use driftless_core::error::{Error, Result};
 use driftless_core::model::EventRetention;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 
-use crate::init::ordered_settings::OrderedSettings;
+use crate::init::ordered_settings::OrderedYamlMap;
 
 /// A URI. It may hold a password.
 #[derive(Clone, Default)]
@@ -69,12 +69,12 @@ impl StoreUri {
     }
 
     /// Returns the decoded parameters after the `?`.
-    pub(crate) fn parameters(&self) -> OrderedSettings {
+    pub(crate) fn parameters(&self) -> OrderedYamlMap {
         pairs(&self.query)
     }
 
     /// Returns the decoded options after the `#`.
-    pub(crate) fn options(&self) -> OrderedSettings {
+    pub(crate) fn options(&self) -> OrderedYamlMap {
         pairs(&self.fragment)
     }
 
@@ -122,9 +122,9 @@ impl fmt::Display for StoreUri {
     }
 }
 
-fn pairs(text: &str) -> OrderedSettings {
+fn pairs(text: &str) -> OrderedYamlMap {
     let pairs = text.split('&').filter_map(|pair| pair.split_once('='));
-    pairs.fold(OrderedSettings::default(), |keys, (name, value)| {
+    pairs.fold(OrderedYamlMap::default(), |keys, (name, value)| {
         keys.set_text(name, decode(value))
     })
 }

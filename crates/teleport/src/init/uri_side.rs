@@ -22,12 +22,12 @@ const ADDRESS: [&str; 7] = [
 ];
 
 /// One side of a pipeline that has no file. It may hold a password.
-pub struct UriSide {
+pub struct UriEndpoint {
     text: String,
     uri: StoreUri,
 }
 
-impl UriSide {
+impl UriEndpoint {
     /// Reads a URI as `restore --to` takes it. Beside the keys of its backend, it may have `layout`, and for PostgreSQL
     /// `tables` with commas between the patterns. These two stand after a `#`.
     ///

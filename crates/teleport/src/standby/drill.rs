@@ -47,7 +47,7 @@ const HARMLESS: [(&str, &[&str]); 2] = [
 ];
 
 /// The auth server of a drill.
-pub struct DrillServer<'a> {
+pub struct DrillAuthServer<'a> {
     /// The standby that it stands for.
     pub standby: &'a StandbyCluster,
     /// The keys of its `storage:`, which name a scratch backend.
@@ -60,7 +60,7 @@ pub struct DrillServer<'a> {
     pub license: Option<&'a Path>,
 }
 
-impl DrillServer<'_> {
+impl DrillAuthServer<'_> {
     /// Returns its `teleport.yaml`, with which it listens on `address`.
     pub fn config(&self, address: &str) -> String {
         let data_dir = self.folder.join("data").display().to_string();
@@ -144,7 +144,7 @@ mod tests {
             okta_service: {api_endpoint: live}";
         let mut standby = StandbyCluster::default();
         standby.read("standby.yaml", file).unwrap();
-        let server = DrillServer {
+        let server = DrillAuthServer {
             standby: &standby,
             storage: &Map::new(),
             folder: Path::new("/scratch"),

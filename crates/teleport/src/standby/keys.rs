@@ -3,12 +3,12 @@
 
 use driftless_core::model::{CheckFinding, FindingSeverity};
 
-use super::StandbyReview;
+use super::StandbyReadinessReview;
 use crate::catalog::resource_at;
-use crate::cert_authority::{CertAuthority, KeyLocation};
+use crate::cert_authority::{CertAuthority, PrivateKeyLocation};
 use crate::vital_items::private_keys;
 
-impl StandbyReview<'_> {
+impl StandbyReadinessReview<'_> {
     /// Returns a finding about the authorities that the standby cannot use, or else about those that it may not.
     pub(super) fn keys(&self) -> Option<CheckFinding> {
         // One usable key is enough.
@@ -59,7 +59,7 @@ impl StandbyReview<'_> {
             };
             let found = private_keys(resource)
                 .into_iter()
-                .filter_map(|key| self.key(&KeyLocation::of(&key, true)));
+                .filter_map(|key| self.key(&PrivateKeyLocation::of(&key, true)));
             all.extend(found.map(|found| CheckFinding {
                 level: found.level.min(level),
                 ..found
@@ -76,7 +76,7 @@ impl StandbyReview<'_> {
         })
     }
 
-    fn key(&self, key: &KeyLocation) -> Option<CheckFinding> {
+    fn key(&self, key: &PrivateKeyLocation) -> Option<CheckFinding> {
         let params = &self.standby.config()["auth_service"]["ca_key_params"];
         let unset = |store: &str, name: &str| {
             CheckFinding::error(
@@ -88,8 +88,8 @@ impl StandbyReview<'_> {
             )
         };
         Some(match key {
-            KeyLocation::Backend => return None,
-            KeyLocation::AwsKms(arn) => {
+            PrivateKeyLocation::Backend => return None,
+            PrivateKeyLocation::AwsKms(arn) => {
                 let home = arn.split(':').nth(3).unwrap_or_default();
                 let configured = params["aws_kms"]["region"].as_str();
                 let mut regions = self.replica["region"]
@@ -124,7 +124,7 @@ impl StandbyReview<'_> {
                     ),
                 }
             }
-            KeyLocation::Pkcs11(host) if !self.standby.host_ids.contains(host) => {
+            PrivateKeyLocation::Pkcs11(host) if !self.standby.host_ids.contains(host) => {
                 CheckFinding::error(
                     format!(
                         "their keys are in an HSM, and only the auth server with `host_uuid` {host} uses them"
@@ -132,21 +132,25 @@ impl StandbyReview<'_> {
                     "give the standby that file and access to the HSM, and name the id in `standby: { host_ids: [ID] }`",
                 )
             }
-            KeyLocation::Pkcs11(_) if params["pkcs11"].is_null() => unset("an HSM", "pkcs11"),
-            KeyLocation::GcpKms(name)
+            PrivateKeyLocation::Pkcs11(_) if params["pkcs11"].is_null() => {
+                unset("an HSM", "pkcs11")
+            }
+            PrivateKeyLocation::GcpKms(name)
                 if !params["gcp_kms"]["keyring"]
                     .as_str()
                     .is_some_and(|ring| name.starts_with(&format!("{ring}/"))) =>
             {
                 unset("a key ring of Google Cloud KMS", "gcp_kms.keyring")
             }
-            KeyLocation::Unknown if params.is_null() => unset("a key management service", "*"),
-            KeyLocation::Pkcs11(_) | KeyLocation::GcpKms(_) | KeyLocation::Unknown => {
-                CheckFinding::warning(
-                    "their keys are outside the backend",
-                    "make sure that the standby reaches them without the old region",
-                )
+            PrivateKeyLocation::Unknown if params.is_null() => {
+                unset("a key management service", "*")
             }
+            PrivateKeyLocation::Pkcs11(_)
+            | PrivateKeyLocation::GcpKms(_)
+            | PrivateKeyLocation::Unknown => CheckFinding::warning(
+                "their keys are outside the backend",
+                "make sure that the standby reaches them without the old region",
+            ),
         })
     }
 }

@@ -1,6 +1,6 @@
 //! Finds out on a quiet day what would stop the standby's auth servers, or make them harm the cluster.
 //!
-//! [`StandbyCluster`] is what the operator has told driftless. [`StandbyReview`] compares it with the cluster in the replica.
+//! [`StandbyCluster`] is what the operator has told driftless. [`StandbyReadinessReview`] compares it with the cluster in the replica.
 
 use std::fmt;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ mod keys;
 mod settings;
 mod storage;
 
-pub use self::drill::DrillServer;
+pub use self::drill::DrillAuthServer;
 pub use self::storage::with_audit_settings;
 
 /// The auth servers that start after a promotion. Everything is optional.
@@ -112,7 +112,7 @@ impl StandbyCluster {
 }
 
 /// A standby beside the cluster that it must run.
-pub struct StandbyReview<'a> {
+pub struct StandbyReadinessReview<'a> {
     /// The standby.
     pub standby: &'a StandbyCluster,
     /// The cluster's name and authorities.
@@ -125,7 +125,7 @@ pub struct StandbyReview<'a> {
     pub replica: &'a Value,
 }
 
-impl StandbyReview<'_> {
+impl StandbyReadinessReview<'_> {
     /// Returns what would stop the standby, or harm the cluster. An error is certain, and a warning is not.
     pub fn findings(&self) -> Vec<CheckFinding> {
         let version = self

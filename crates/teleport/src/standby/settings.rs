@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use driftless_core::model::{CheckFinding, EventRetention};
 use serde_json::Value;
 
-use super::StandbyReview;
+use super::StandbyReadinessReview;
 use crate::init::cluster_stores::{ClusterStores, YES};
 
 const AUTHENTICATION: &str = "/authentication/preference/general";
@@ -121,7 +121,7 @@ const REPLACED: [(&str, &str, &str, &[&str]); 20] = [
     ),
 ];
 
-impl StandbyReview<'_> {
+impl StandbyReadinessReview<'_> {
     /// Returns the settings that would change when an auth server starts with `file`.
     pub(super) fn replaced_settings(&self, file: &ClusterStores) -> Vec<CheckFinding> {
         const ADVICE: &str = "copy them from the cluster's own file, or run `driftless init` again";

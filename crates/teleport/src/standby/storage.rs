@@ -5,10 +5,10 @@ use std::slice::from_ref;
 use driftless_core::model::{CheckFinding, EventRetention};
 use serde_json::Value;
 
-use super::StandbyReview;
+use super::StandbyReadinessReview;
 use crate::cluster_summary::ClusterSettings;
 use crate::init::cluster_stores::ClusterStores;
-use crate::init::ordered_settings::OrderedSettings;
+use crate::init::ordered_settings::OrderedYamlMap;
 use crate::init::store_description::{
     ClusterDataKind, RETENTION, StoreDescription, dynamodb_retention,
 };
@@ -17,7 +17,7 @@ use crate::init::uri::{StoreUri, decode};
 /// The resource in which the auth server that started last has recorded the audit keys of its `storage:`.
 const AUDIT: &str = "/cluster_configuration/audit";
 
-impl StandbyReview<'_> {
+impl StandbyReadinessReview<'_> {
     pub(super) fn storage(&self, file: &ClusterStores) -> Vec<CheckFinding> {
         let [Ok(source), Ok(replica)] =
             [self.source, self.replica].map(ClusterStores::with_storage)
@@ -119,7 +119,7 @@ impl StandbyReview<'_> {
             self.replica[key].is_null()
                 && next.iter().filter(is_remote).any(|one| {
                     now.iter()
-                        .any(|other| likeness(one, other) == StorageMatch::Same)
+                        .any(|other| likeness(one, other) == StandbyStorageMatch::Same)
                 })
         });
         shared
@@ -227,32 +227,32 @@ fn address(
             .iter()
             .map(|store| likeness(store, other))
             .max()
-            .unwrap_or(StorageMatch::Other)
+            .unwrap_or(StandbyStorageMatch::Other)
     };
     let advice = "correct its `storage`, or run `driftless init` again";
     // Another machine may mount the replica's folder where the source has its own.
     let is_folder = matches!(replica, StoreDescription::Sqlite(_))
         || matches!(replica, StoreDescription::Objects(uri) if uri.scheme == "file");
     match best(replica) {
-        StorageMatch::Same => None,
+        StandbyStorageMatch::Same => None,
         _ if !is_folder
             && sources
                 .iter()
-                .any(|source| best(source) == StorageMatch::Same) =>
+                .any(|source| best(source) == StandbyStorageMatch::Same) =>
         {
             Some(CheckFinding::error(
                 format!("the standby would keep {part} in the source, not in the replica"),
                 advice,
             ))
         }
-        StorageMatch::Other => Some(CheckFinding::error(
+        StandbyStorageMatch::Other => Some(CheckFinding::error(
             format!(
                 "the standby would not find {part} in the replica in {}",
                 replica.name()
             ),
             advice,
         )),
-        StorageMatch::Maybe => Some(CheckFinding::warning(
+        StandbyStorageMatch::Maybe => Some(CheckFinding::warning(
             format!("the standby has another host or folder for {part} than `dst`"),
             format!("unless both lead to the replica, {advice}"),
         )),
@@ -260,33 +260,33 @@ fn address(
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum StorageMatch {
+enum StandbyStorageMatch {
     Other,
     /// Only hosts or folders differ, which can have several names.
     Maybe,
     Same,
 }
 
-fn likeness(one: &StoreDescription, other: &StoreDescription) -> StorageMatch {
+fn likeness(one: &StoreDescription, other: &StoreDescription) -> StandbyStorageMatch {
     let (name, hosts) = place(one);
     let (other_name, other_hosts) = place(other);
     if (one.name(), name) != (other.name(), other_name) {
-        StorageMatch::Other
+        StandbyStorageMatch::Other
     } else if hosts.is_empty()
         || other_hosts.is_empty()
         || hosts.iter().any(|host| other_hosts.contains(host))
     {
-        StorageMatch::Same
+        StandbyStorageMatch::Same
     } else if matches!(one, StoreDescription::DynamoDb(_)) {
-        StorageMatch::Other
+        StandbyStorageMatch::Other
     } else {
-        StorageMatch::Maybe
+        StandbyStorageMatch::Maybe
     }
 }
 
 /// Returns the name of a store, and its hosts, folder or region.
 fn place(store: &StoreDescription) -> (String, Vec<String>) {
-    let text = |keys: &OrderedSettings, key| keys.str(key).unwrap_or_default().to_owned();
+    let text = |keys: &OrderedYamlMap, key| keys.str(key).unwrap_or_default().to_owned();
     let host = |text: &str, port| {
         text.trim_end_matches('/')
             .rsplit(['/', '@'])

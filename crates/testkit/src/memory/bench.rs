@@ -12,7 +12,7 @@ use driftless_core::batch_pool::BatchPool;
 use driftless_core::error::Error;
 use driftless_core::model::{
     ChangeBatch, ChangeOp, ChangeSelection, Checkpoint, LaneClaim, LaneCommit, LaneRecord,
-    PartitionId, PipelineId, PipelineRecord, Position, PositionStepping, SourceTable,
+    PartitionId, PipelineId, PipelineRecord, Position, PositionDerivation, SourceTable,
 };
 use driftless_core::sink::{CommitLimits, Sink, SinkWriter};
 use driftless_core::source::{BoxedFuture, ChangeStream, Source};
@@ -107,7 +107,7 @@ impl BenchTail {
         } else {
             position_after(self.delivered)
         };
-        batch.begin(&BenchSource::partition(), base, PositionStepping::Ordinal);
+        batch.begin(&BenchSource::partition(), base, PositionDerivation::Ordinal);
         let table = batch.table(&self.table);
         let full = self.pool.batch_bytes();
         while batch.bytes() < full && self.delivered < self.source.total {

@@ -1,6 +1,6 @@
 //! The converter between two memory stores, which passes bodies on unchanged. Pure.
 
-use driftless_core::convert::{ConversionResult, RowConverter};
+use driftless_core::convert::{RowConversionResult, RowConverter};
 use driftless_core::error::Result;
 use driftless_core::model::{RowChange, UnixMicros};
 
@@ -19,8 +19,8 @@ impl RowConverter for IdentityConverter {
         _: RowChange<'_>,
         _: UnixMicros,
         _: &mut Vec<u8>,
-    ) -> Result<ConversionResult> {
-        Ok(ConversionResult::AsIs)
+    ) -> Result<RowConversionResult> {
+        Ok(RowConversionResult::AsIs)
     }
 
     fn fill(&self, older: RowChange<'_>, patch: RowChange<'_>, out: &mut Vec<u8>) -> Result<bool> {

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use driftless_core::error::{Error, ErrorKind, Result};
-use driftless_core::ledger::{CommitState, LaneTakeover, refuse_if_claimed};
+use driftless_core::ledger::{CommitSequenceState, LaneTakeover, refuse_if_claimed};
 use driftless_core::model::{
     ChangeOp, ChangeSelection, Checkpoint, LaneClaim, LaneRecord, PipelineId, PipelineRecord,
     SourceTable,
@@ -235,8 +235,8 @@ impl MemorySinkState {
         } else {
             sent.highest_sent
         };
-        match CommitState::of(record.number, commit.number, highest_sent) {
-            Ok(CommitState::Landed) => return Ok(()),
+        match CommitSequenceState::of(record.number, commit.number, highest_sent) {
+            Ok(CommitSequenceState::Landed) => return Ok(()),
             _ if sent.lacks_stage => {
                 return Err(
                     Error::new(ErrorKind::StageLost, "the staged changes are gone")

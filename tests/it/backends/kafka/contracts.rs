@@ -10,9 +10,9 @@ use driftless_core::convert::ItemSizeLimit;
 use driftless_core::endpoint::{EndpointSettings, SinkEndpoint};
 use driftless_core::error::{ErrorKind, Result};
 use driftless_core::model::{
-    BackendItem, ChangeBatch, ChangeOp, ChangeSelection, CheckpointEntry, LaneClaim, LaneCommit,
-    LaneRecord, OwnerId, PartitionId, PipelineId, PipelineRecord, PipelineScope, Position,
-    PositionStepping, RowChange, SourceTable,
+    BackendItem, ChangeBatch, ChangeOp, ChangeSelection, CheckpointMarker, LaneClaim, LaneCommit,
+    LaneRecord, OwnerId, PartitionId, PipelineId, PipelineRecord, Position, PositionDerivation,
+    RowChange, SourceTable, StoredPipelineSettings,
 };
 use driftless_core::sink::{CommitLimits, Sink, SinkWriter};
 use driftless_core::source::BoxedFuture;
@@ -174,7 +174,7 @@ impl SourceCapture {
             pipeline: pipeline(),
             lane: 0,
             owner: OwnerId("capture".into()),
-            scope: PipelineScope {
+            scope: StoredPipelineSettings {
                 layout: "conformance".into(),
                 extent: String::new(),
                 lanes: 1,
@@ -204,7 +204,7 @@ impl SourceCapture {
             changes,
             forget: Vec::new(),
             // Appliers wait until the capture has been consistent.
-            upto: [(CheckpointEntry::Settled(1).id(), Position::End)]
+            upto: [(CheckpointMarker::Settled(1).id(), Position::End)]
                 .into_iter()
                 .collect(),
         };
@@ -219,7 +219,7 @@ fn batch_of(writes: &[SourceWrite]) -> ChangeBatch {
     batch.begin(
         &PartitionId::new("writes"),
         Position::Start,
-        PositionStepping::Ordinal,
+        PositionDerivation::Ordinal,
     );
 
     for (key, value) in writes {

@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 use driftless::config::{self, Config};
 use driftless_core::batch_pool::BatchPool;
 use driftless_core::model::{
-    ChangeBatch, ChangeOp, ChangeSelection, Checkpoint, CheckpointEntry, LaneClaim, LaneCommit,
-    OwnerId, PipelineId, PipelineScope, Position,
+    ChangeBatch, ChangeOp, ChangeSelection, Checkpoint, CheckpointMarker, LaneClaim, LaneCommit,
+    OwnerId, PipelineId, Position, StoredPipelineSettings,
 };
 use driftless_core::sink::SinkWriter;
 use driftless_core::source::Source;
@@ -79,7 +79,7 @@ async fn claim(topic: &str, format: &str) -> Box<dyn SinkWriter> {
     let owner = OwnerId("rates".into());
     let sink = capture.open_sink(pipeline).unwrap().sink;
     let stream = PipelineId::new(pipeline.name.as_str());
-    let scope = PipelineScope {
+    let scope = StoredPipelineSettings {
         layout: "cluster sqlite kafka".into(),
         extent: String::new(),
         lanes: 1,
@@ -95,7 +95,7 @@ async fn claim(topic: &str, format: &str) -> Box<dyn SinkWriter> {
         foreign: false,
     };
     let (_, mut writer) = sink.claim(&claim).await.unwrap();
-    let upto = [(CheckpointEntry::Settled(1).id(), Position::End)]
+    let upto = [(CheckpointMarker::Settled(1).id(), Position::End)]
         .into_iter()
         .collect();
     writer

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use driftless_core::model::{ChangeOp, DetectedDamage, Position};
-use driftless_engine::brake::{BrakeRules, BrakeThreshold, DamageBrake};
-use driftless_teleport::damage_policy::ClusterPolicy;
+use driftless_engine::brake::{DamageBrake, DamageBrakeRules, DeletionThreshold};
+use driftless_teleport::damage_policy::ClusterDamagePolicy;
 use serde_json::{Value, json};
 
 use crate::support::timed_changes::{TimedChange, batch, codec, with_backlog};
@@ -69,10 +69,10 @@ fn cluster() -> Vec<TimedChange> {
 
 /// Also counts tokens.
 fn brake(replica: &[TimedChange]) -> DamageBrake {
-    let policy = ClusterPolicy::new([codec(), codec()], vec!["token".to_owned()]);
-    let mut brake = DamageBrake::new(BrakeRules {
+    let policy = ClusterDamagePolicy::new([codec(), codec()], vec!["token".to_owned()]);
+    let mut brake = DamageBrake::new(DamageBrakeRules {
         policy: Arc::new(policy),
-        threshold: BrakeThreshold::default(),
+        threshold: DeletionThreshold::default(),
     });
     batch(replica).rows().for_each(|row| brake.note(row, true));
     brake.is_armed = true;

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use driftless_core::model::ChangeOp;
-use driftless_engine::brake::{BrakeRules, BrakeThreshold, DamageBrake};
-use driftless_teleport::damage_policy::ClusterPolicy;
+use driftless_engine::brake::{DamageBrake, DamageBrakeRules, DeletionThreshold};
+use driftless_teleport::damage_policy::ClusterDamagePolicy;
 use driftless_testkit::random::SplitMix;
 use jiff::Timestamp;
 use serde_json::{Value, json};
@@ -38,10 +38,10 @@ struct SimulatedCluster {
 
 impl SimulatedCluster {
     fn new(users: usize, seed: u64) -> Self {
-        let policy = Arc::new(ClusterPolicy::new([codec(), codec()], Vec::new()));
-        let mut brake = DamageBrake::new(BrakeRules {
+        let policy = Arc::new(ClusterDamagePolicy::new([codec(), codec()], Vec::new()));
+        let mut brake = DamageBrake::new(DamageBrakeRules {
             policy,
-            threshold: BrakeThreshold::default(),
+            threshold: DeletionThreshold::default(),
         });
         brake.is_armed = true;
         let mut cluster = Self {

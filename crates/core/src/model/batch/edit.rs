@@ -5,7 +5,7 @@
 //! changes: in the result of a scan or of a lookup. An edit also removes left-out and replaced bytes from the batch's
 //! arena.
 
-use super::{ArenaSpan, ChangeBatch, ChangeOp, PositionStepping, RowChange};
+use super::{ArenaSpan, ChangeBatch, ChangeOp, PositionDerivation, RowChange};
 use crate::error::Result;
 
 /// What an edit does to a change.
@@ -13,9 +13,9 @@ use crate::error::Result;
 pub enum ChangeEdit {
     /// Keeps the change as it is.
     Keep,
-    /// Replaces those parts of the change that are set in the [`ChangeDraft`].
+    /// Replaces those parts of the change that are set in the [`ChangeReplacementParts`].
     Draft,
-    /// Turns the change into a delete. If the [`ChangeDraft`] sets a new key, that key is deleted.
+    /// Turns the change into a delete. If the [`ChangeReplacementParts`] sets a new key, that key is deleted.
     Remove,
     /// Leaves the change out.
     LeaveOut,
@@ -23,14 +23,14 @@ pub enum ChangeEdit {
 
 /// New parts of a change. Parts that are missing here stay as they are.
 #[derive(Debug, Default)]
-pub struct ChangeDraft {
+pub struct ChangeReplacementParts {
     key: Option<ArenaSpan>,
     body: Option<ArenaSpan>,
     from: Option<ArenaSpan>,
     arena: Vec<u8>,
 }
 
-impl ChangeDraft {
+impl ChangeReplacementParts {
     /// Sets the new key of the change.
     pub fn key(&mut self, key: &[u8]) {
         self.key = Some(ArenaSpan::append(&mut self.arena, key));
@@ -74,9 +74,9 @@ impl ChangeBatch {
     /// The first error that `each` returns. The batch is then unusable.
     pub fn edit(
         &mut self,
-        mut each: impl FnMut(RowChange<'_>, &mut ChangeDraft) -> Result<ChangeEdit>,
+        mut each: impl FnMut(RowChange<'_>, &mut ChangeReplacementParts) -> Result<ChangeEdit>,
     ) -> Result<()> {
-        let mut draft = ChangeDraft::default();
+        let mut draft = ChangeReplacementParts::default();
         let mut edited = false;
         for index in 0..self.len() {
             draft.clear();
@@ -100,7 +100,7 @@ impl ChangeBatch {
     pub fn forget_left_out(&mut self) -> u64 {
         let points = &mut self.buffers.points;
         assert!(
-            self.steps != PositionStepping::Ordinal || points.is_empty(),
+            self.steps != PositionDerivation::Ordinal || points.is_empty(),
             "cannot remove changes: positions count them"
         );
         let before = self.buffers.changes.len();
@@ -171,21 +171,21 @@ impl ChangeBatch {
         );
         self.buffers.points.clear();
         self.buffers.ends.clear();
-        self.steps = PositionStepping::Key;
+        self.steps = PositionDerivation::Key;
     }
 
-    /// Switches a batch from [`PositionStepping::Key`] to [`PositionStepping::Cursor`], with each change's current key as its cursor. A
+    /// Switches a batch from [`PositionDerivation::Key`] to [`PositionDerivation::Cursor`], with each change's current key as its cursor. A
     /// filter can then edit a key without changing the position.
     fn carry_cursors(&mut self) {
-        if self.steps == PositionStepping::Key {
+        if self.steps == PositionDerivation::Key {
             for change in &mut self.buffers.changes {
                 change.from = change.key;
             }
-            self.steps = PositionStepping::Cursor;
+            self.steps = PositionDerivation::Cursor;
         }
     }
 
-    fn apply(&mut self, index: usize, edit: ChangeEdit, draft: &ChangeDraft) {
+    fn apply(&mut self, index: usize, edit: ChangeEdit, draft: &ChangeReplacementParts) {
         let arena = &mut self.buffers.arena;
         let change = &mut self.buffers.changes[index];
         let mut take = |span: Option<ArenaSpan>| {
@@ -244,7 +244,7 @@ mod tests {
     use super::*;
     use crate::model::{PartitionId, Position};
 
-    fn batch(steps: PositionStepping) -> ChangeBatch {
+    fn batch(steps: PositionDerivation) -> ChangeBatch {
         let mut batch = ChangeBatch::unpooled();
         batch.begin(&PartitionId::new("p"), Position::Start, steps);
         let table = batch.table(&Arc::default());
@@ -255,9 +255,9 @@ mod tests {
         batch
     }
 
-    fn edited(steps: PositionStepping) -> ChangeBatch {
+    fn edited(steps: PositionDerivation) -> ChangeBatch {
         let mut batch = batch(steps);
-        let each = |row: RowChange<'_>, draft: &mut ChangeDraft| match row.key {
+        let each = |row: RowChange<'_>, draft: &mut ChangeReplacementParts| match row.key {
             b"name" => {
                 draft.key(b"other");
                 draft.body(|out| {
@@ -276,7 +276,7 @@ mod tests {
 
     #[test]
     fn edited_changes_keep_their_positions() {
-        for steps in [PositionStepping::Ordinal, PositionStepping::Key] {
+        for steps in [PositionDerivation::Ordinal, PositionDerivation::Key] {
             let before = batch(steps);
             let after = edited(steps);
             let rows: Vec<_> = after
@@ -315,7 +315,7 @@ mod tests {
         page.begin(
             &PartitionId::new("p"),
             Position::Start,
-            PositionStepping::Key,
+            PositionDerivation::Key,
         );
         let table = page.table(&Arc::default());
         page.push(ChangeOp::Delete, false, table, b"", b"", 0);
@@ -327,7 +327,7 @@ mod tests {
 
     #[test]
     fn left_out_and_replaced_bytes_are_erased_from_memory() {
-        let after = edited(PositionStepping::Key);
+        let after = edited(PositionDerivation::Key);
         let found = after
             .buffers
             .arena
@@ -344,7 +344,7 @@ mod tests {
             batch.begin(
                 &PartitionId::new("p"),
                 Position::Start,
-                PositionStepping::Ordinal,
+                PositionDerivation::Ordinal,
             );
             let table = batch.table(&Arc::default());
             batch.push_moved(ChangeOp::Patch, false, table, b"k", b"b", Some(b"older"), 0);
@@ -367,7 +367,7 @@ mod tests {
             page.begin(
                 &PartitionId::new("!snapshot/1/r"),
                 Position::Start,
-                PositionStepping::Key,
+                PositionDerivation::Key,
             );
             let table = page.table(&Arc::default());
             for key in ["a", "b", "c", "d"] {
@@ -409,7 +409,7 @@ mod tests {
 
     #[test]
     fn emptied_page_can_be_filled_again() {
-        let mut page = batch(PositionStepping::Key);
+        let mut page = batch(PositionDerivation::Key);
         page.edit(|_, _| Ok(ChangeEdit::LeaveOut)).unwrap();
         page.forget_left_out();
         page.clear_resume_points();

@@ -11,7 +11,7 @@ use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::process::Command;
 use tokio_postgres::Client;
 
-use super::toc::{self, TocEntry};
+use super::toc::{self, PgDumpTocEntry};
 use crate::PostgresConnector;
 use crate::session::TypedQueries as _;
 use crate::sql_name::TableName;
@@ -24,9 +24,9 @@ const LOCK_TIMEOUT: &str = "--lock-wait-timeout=300";
 /// A schema in the custom format of `pg_dump`.
 pub(super) struct PgDumpArchive {
     file: NamedTempFile,
-    pub entries: Vec<TocEntry>,
+    pub entries: Vec<PgDumpTocEntry>,
     /// The entries that do not belong to the pipeline, or not yet.
-    pub others: Vec<TocEntry>,
+    pub others: Vec<PgDumpTocEntry>,
 }
 
 fn command(program: &str) -> Command {
@@ -150,7 +150,7 @@ impl PgDumpArchive {
     }
 
     /// Returns the command that reads only `entries`, and a file that must outlive it.
-    fn reader_of(&self, entries: &[&TocEntry]) -> Result<(Command, NamedTempFile)> {
+    fn reader_of(&self, entries: &[&PgDumpTocEntry]) -> Result<(Command, NamedTempFile)> {
         let mut restore = self.reader();
         let list = NamedTempFile::new().map_err(cannot_run)?;
         let numbers: Vec<_> = entries.iter().map(|entry| entry.id.to_string()).collect();
@@ -161,7 +161,7 @@ impl PgDumpArchive {
 
     /// Returns the statement that removes `entry`; empty if there is none. What depends on it goes too, unless that may
     /// hold data: the next restore brings it back.
-    pub(super) async fn removal(&self, entry: &TocEntry) -> Result<String> {
+    pub(super) async fn removal(&self, entry: &PgDumpTocEntry) -> Result<String> {
         let (mut restore, _list) = self.reader_of(&[entry])?;
         let script = output(restore.args(["--clean", "--if-exists", "--file=-"])).await?;
         let first = script.split(toc::MARKER).next().unwrap_or_default().lines();
@@ -187,7 +187,7 @@ impl PgDumpArchive {
     pub(super) async fn restore(
         &self,
         database: &PostgresConnector,
-        entries: &[&TocEntry],
+        entries: &[&PgDumpTocEntry],
         options: &[&str],
     ) -> Result<Vec<String>> {
         let (mut restore, _list) = self.reader_of(entries)?;

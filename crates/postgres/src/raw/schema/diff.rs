@@ -2,10 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use super::toc::TocEntry;
+use super::toc::PgDumpTocEntry;
 use crate::raw::extend_types;
 use crate::sql_name::{self, TableName, quoted};
-use crate::table_shape::{ColumnShape, GeneratedColumn, TableShape};
+use crate::table_shape::{ColumnDefinition, GeneratedColumn, TableDefinition};
 
 /// Returns a part of a definition in a form that outlasts a restore. A server prints an expression that it has printed
 /// before with other parentheses and casts to text.
@@ -16,7 +16,7 @@ fn plain(line: &str) -> String {
         .replace(['(', ')'], "")
 }
 
-fn lines(entry: &TocEntry) -> Vec<String> {
+fn lines(entry: &PgDumpTocEntry) -> Vec<String> {
     let mut lines: Vec<_> = entry.sql.lines().map(plain).collect();
     // Columns are matched by their names.
     if entry.kind == "TABLE" {
@@ -27,14 +27,18 @@ fn lines(entry: &TocEntry) -> Vec<String> {
 
 /// Whether both sides define an object alike. Two major versions print tables and queries in different ways, so then
 /// only [`alterations`] compares a table, and a view needs only its name and owner.
-pub(super) fn is_alike(source: &TocEntry, sink: &TocEntry, is_same_version: bool) -> bool {
+pub(super) fn is_alike(
+    source: &PgDumpTocEntry,
+    sink: &PgDumpTocEntry,
+    is_same_version: bool,
+) -> bool {
     match &*source.kind {
         "TABLE" | "VIEW" | "MATERIALIZED VIEW" | "RULE" if !is_same_version => {
             source.owner == sink.owner
         }
         // driftless makes such a table a logged one.
         "TABLE" if source.sql.contains("CREATE UNLOGGED TABLE ") => {
-            let logged = |entry: &TocEntry| TocEntry {
+            let logged = |entry: &PgDumpTocEntry| PgDumpTocEntry {
                 sql: entry
                     .sql
                     .replacen("CREATE UNLOGGED TABLE ", "CREATE TABLE ", 1),
@@ -52,19 +56,22 @@ pub(super) fn is_alike(source: &TocEntry, sink: &TocEntry, is_same_version: bool
 }
 
 /// Whether restoring `source` is all that it takes to make the sides alike.
-pub(super) fn is_addition(source: &TocEntry, sink: Option<&TocEntry>) -> bool {
+pub(super) fn is_addition(source: &PgDumpTocEntry, sink: Option<&PgDumpTocEntry>) -> bool {
     sink.is_none_or(|sink| {
         source.kind == "COMMENT" || source.kind == "ACL" && only_in(sink, source).next().is_none()
     })
 }
 
-fn only_in<'e>(one: &'e TocEntry, other: &'e TocEntry) -> impl Iterator<Item = &'e str> {
+fn only_in<'e>(
+    one: &'e PgDumpTocEntry,
+    other: &'e PgDumpTocEntry,
+) -> impl Iterator<Item = &'e str> {
     let known: BTreeSet<_> = other.sql.lines().collect();
     one.sql.lines().filter(move |line| !known.contains(line))
 }
 
 /// Returns the statements that turn `sink` into `source`. `None` if it must be removed and created again.
-pub(super) fn in_place(source: &TocEntry, sink: &TocEntry) -> Option<String> {
+pub(super) fn in_place(source: &PgDumpTocEntry, sink: &PgDumpTocEntry) -> Option<String> {
     let new: Vec<_> = only_in(source, sink).collect();
     Some(match &*source.kind {
         "ACL" => {
@@ -139,7 +146,7 @@ pub(super) fn in_place(source: &TocEntry, sink: &TocEntry) -> Option<String> {
 
 /// Returns the statements that add labels to an enum. No label can be removed, so then the enum makes room for a new one,
 /// and [`to_fit`] converts its columns. `None` for other types, and if a label may have been renamed.
-fn relabel(source: &TocEntry, sink: &TocEntry) -> Option<String> {
+fn relabel(source: &PgDumpTocEntry, sink: &PgDumpTocEntry) -> Option<String> {
     let [new, old] = [source, sink].map(|entry| {
         let quoted = entry.sql.lines().filter_map(|line| {
             line.trim_end_matches(',')
@@ -167,7 +174,7 @@ fn relabel(source: &TocEntry, sink: &TocEntry) -> Option<String> {
     )
 }
 
-fn domain_checks(domain: &TocEntry) -> BTreeSet<&str> {
+fn domain_checks(domain: &PgDumpTocEntry) -> BTreeSet<&str> {
     domain
         .sql
         .lines()
@@ -178,8 +185,8 @@ fn domain_checks(domain: &TocEntry) -> BTreeSet<&str> {
 
 /// Whether the destination's rows may not survive [`to_fit`]: values of one category of types need not be valid in another,
 /// and a new column of the key would be null.
-pub(crate) fn is_unrelated(source: &TableShape, sink: &TableShape) -> bool {
-    let category = |column: &ColumnShape| {
+pub(crate) fn is_unrelated(source: &TableDefinition, sink: &TableDefinition) -> bool {
+    let category = |column: &ColumnDefinition| {
         sink.column(&column.name)
             .map(|at| sink.columns[at].category)
     };
@@ -188,7 +195,7 @@ pub(crate) fn is_unrelated(source: &TableShape, sink: &TableShape) -> bool {
         .iter()
         .filter_map(|column| Some((category(column)?, column.category)))
         .peekable();
-    let may_be = |new: &ColumnShape, old: &ColumnShape| {
+    let may_be = |new: &ColumnDefinition, old: &ColumnDefinition| {
         old.name == new.name || old.type_name == new.type_name && source.column(&old.name).is_none()
     };
     let has_new_key = source.key.iter().any(|&at| {
@@ -209,14 +216,14 @@ pub(crate) fn replacement(table: &TableName) -> String {
 
 /// Returns the statements without which a table cannot take the source's rows. A new column with the type and the place
 /// of a lost one is taken for a rename. The resync that follows makes a wrong guess harmless.
-pub(crate) fn to_fit(source: &TableShape, sink: &TableShape) -> Option<String> {
-    let is_common = |column: &&ColumnShape| {
+pub(crate) fn to_fit(source: &TableDefinition, sink: &TableDefinition) -> Option<String> {
+    let is_common = |column: &&ColumnDefinition| {
         source
             .column(&column.name)
             .and(sink.column(&column.name))
             .is_some()
     };
-    let place = |shape: &TableShape, column: &ColumnShape| {
+    let place = |shape: &TableDefinition, column: &ColumnDefinition| {
         shape
             .columns
             .iter()
@@ -233,7 +240,7 @@ pub(crate) fn to_fit(source: &TableShape, sink: &TableShape) -> Option<String> {
     for column in &source.columns {
         let name = quoted(&column.name);
         let kind = &column.type_name;
-        let is_twin = |old: &&ColumnShape| {
+        let is_twin = |old: &&ColumnDefinition| {
             old.type_name == *kind && place(sink, old) == place(source, column)
         };
         all.push(
@@ -281,7 +288,7 @@ pub(crate) fn to_fit(source: &TableShape, sink: &TableShape) -> Option<String> {
 }
 
 /// Returns the statement that gives a table the source's key.
-pub(crate) fn rekey(source: &TableShape, sink: &TableShape) -> Option<String> {
+pub(crate) fn rekey(source: &TableDefinition, sink: &TableDefinition) -> Option<String> {
     let Some(key) = source
         .constraints
         .iter()
@@ -310,7 +317,7 @@ pub(crate) fn rekey(source: &TableShape, sink: &TableShape) -> Option<String> {
 }
 
 /// Returns the statement that gives a table the source's columns, defaults, NOT NULL and check constraints.
-pub(super) fn alterations(source: &TableShape, sink: &TableShape) -> Option<String> {
+pub(super) fn alterations(source: &TableDefinition, sink: &TableDefinition) -> Option<String> {
     if let Some(first) = to_fit(source, sink) {
         return Some(first);
     }
@@ -344,7 +351,7 @@ pub(super) fn alterations(source: &TableShape, sink: &TableShape) -> Option<Stri
             ));
         }
     }
-    let formula = |shape: &TableShape, name| {
+    let formula = |shape: &TableDefinition, name| {
         shape
             .generated_column(name)
             .and_then(|one| one.column.default.as_deref().map(plain))

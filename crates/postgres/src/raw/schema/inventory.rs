@@ -9,11 +9,11 @@ use driftless_core::error::{Error, Result};
 use driftless_core::model::CheckFinding;
 use tokio_postgres::Client;
 
-use super::{SchemaStage, diff, failed};
+use super::{SchemaCopyStage, diff, failed};
 use crate::destination::session::get;
 use crate::session::TypedQueries as _;
 use crate::sql_name::{TableName, quoted};
-use crate::table_shape::TableShape;
+use crate::table_shape::TableDefinition;
 
 const RELATIONS: &str = "\
     with named as (select c.oid, n.nspname::text as schema, c.relname::text as name, c.relispartition, c.relpartbound, \
@@ -67,7 +67,7 @@ pub(super) async fn relations(client: &Client) -> Result<SchemaRelations> {
 /// The tables of both sides.
 pub(super) struct TableInventory {
     /// The replicated tables.
-    pub shapes: BTreeMap<TableName, Arc<TableShape>>,
+    pub shapes: BTreeMap<TableName, Arc<TableDefinition>>,
     pub source: SchemaRelations,
     pub sink: SchemaRelations,
     /// The contents of `driftless.made_table`.
@@ -78,7 +78,7 @@ impl TableInventory {
     pub(super) async fn read(
         source: &Client,
         sink: &Client,
-        shapes: &[Arc<TableShape>],
+        shapes: &[Arc<TableDefinition>],
     ) -> Result<Self> {
         let has_records = sink
             .value(
@@ -115,9 +115,9 @@ impl TableInventory {
     }
 
     /// Whether the destination has this table, or may get it at `stage`.
-    pub(super) fn may_exist(&self, name: &TableName, stage: SchemaStage) -> bool {
+    pub(super) fn may_exist(&self, name: &TableName, stage: SchemaCopyStage) -> bool {
         self.sink.contains_key(name)
-            || stage == SchemaStage::Tables && self.made.contains(&name.text())
+            || stage == SchemaCopyStage::Tables && self.made.contains(&name.text())
     }
 
     /// Whether a table of either side is replicated, or is a partition of such a table.
@@ -171,7 +171,7 @@ impl TableInventory {
 
     /// Leaves out the tables that must be copied again, because statements about their parts would fail. Returns one
     /// finding for each. `counterparts` are the destination's tables.
-    pub(super) fn take_replaced(&mut self, counterparts: &[TableShape]) -> Vec<CheckFinding> {
+    pub(super) fn take_replaced(&mut self, counterparts: &[TableDefinition]) -> Vec<CheckFinding> {
         let mut found = Vec::new();
         for there in counterparts {
             let name = there.table_name();

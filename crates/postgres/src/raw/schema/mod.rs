@@ -1,6 +1,6 @@
 //! Gives a raw destination the schema of its source, with `pg_dump` and `pg_restore`.
 //!
-//! Each [`SchemaStage`] dumps both sides, and restores the entries that the destination lacks. So any stage can be repeated
+//! Each [`SchemaCopyStage`] dumps both sides, and restores the entries that the destination lacks. So any stage can be repeated
 //! after a crash, and objects that the source gains later arrive in the same way. An object that differs is never
 //! replaced or removed: [`SchemaSync::differences`] has the statement for the operator.
 
@@ -21,14 +21,14 @@ use tokio_postgres::Client;
 
 use self::archive::PgDumpArchive;
 use self::inventory::{SchemaRelations, TableInventory};
-use self::toc::TocEntry;
+use self::toc::PgDumpTocEntry;
 use crate::PostgresConnector;
 use crate::catalog::{self, TablePattern};
-use crate::destination::session::{WriterSession, get};
+use crate::destination::session::{DestinationSession, get};
 use crate::errors::{join_findings, translate, translate_of_rows};
 use crate::session::TypedQueries as _;
 use crate::sql_name::TableName;
-use crate::table_shape::TableShape;
+use crate::table_shape::TableDefinition;
 
 /// The remedy that always remains.
 const MANUAL: &str = "set `schema: manual` in `dst`, and load the schema yourself";
@@ -93,7 +93,7 @@ fn failed(error: tokio_postgres::Error) -> Error {
 
 /// How much of a schema the destination may have.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum SchemaStage {
+pub(crate) enum SchemaCopyStage {
     /// Before a new column: what its type and default may need.
     Types,
     /// Before the rows: types, functions, tables and views.
@@ -107,12 +107,12 @@ pub(crate) enum SchemaStage {
 }
 
 /// One database, with the last dump of its schema and the state of the catalog at that time.
-struct DumpCache(
+struct SchemaDumpCache(
     PostgresConnector,
     Mutex<Option<(String, Arc<PgDumpArchive>)>>,
 );
 
-impl DumpCache {
+impl SchemaDumpCache {
     /// Returns the pipeline's part of the schema, and the server's major version.
     async fn get(
         &self,
@@ -189,12 +189,12 @@ struct SchemaDumps {
 }
 
 impl SchemaDumps {
-    /// Returns the source's entries with their counterparts, except those that must wait for [`SchemaStage::Live`].
+    /// Returns the source's entries with their counterparts, except those that must wait for [`SchemaCopyStage::Live`].
     fn pairs(
         &self,
-        session: &WriterSession,
-        stage: SchemaStage,
-    ) -> Vec<(&TocEntry, Option<&TocEntry>)> {
+        session: &DestinationSession,
+        stage: SchemaCopyStage,
+    ) -> Vec<(&PgDumpTocEntry, Option<&PgDumpTocEntry>)> {
         let there: HashMap<_, _> = self
             .sink
             .entries
@@ -204,7 +204,7 @@ impl SchemaDumps {
             .collect();
         let is_replica = !session.refused.contains(&"session_replication_role");
         let later = toc::with_dependents(&self.source.entries, |entry| {
-            stage != SchemaStage::Live && entry.fires(is_replica)
+            stage != SchemaCopyStage::Live && entry.fires(is_replica)
         });
         let due = self
             .source
@@ -219,7 +219,8 @@ impl SchemaDumps {
 /// Returns the entries that are the operator's business: all, if driftless has created no table.
 fn foreign(archive: &PgDumpArchive, all: &TableInventory) -> BTreeSet<u32> {
     let is_all = all.shapes.keys().all(|name| all.is_foreign(name));
-    let is_foreign = |entry: &TocEntry| all.is_foreign(&TableName::new(&entry.schema, &entry.name));
+    let is_foreign =
+        |entry: &PgDumpTocEntry| all.is_foreign(&TableName::new(&entry.schema, &entry.name));
     let entries = archive
         .entries
         .iter()
@@ -230,8 +231,8 @@ fn foreign(archive: &PgDumpArchive, all: &TableInventory) -> BTreeSet<u32> {
 /// The schema of a pipeline between two databases. Each method takes a session at the destination, and the replicated
 /// tables.
 pub(crate) struct SchemaSync {
-    source: DumpCache,
-    sink: DumpCache,
+    source: SchemaDumpCache,
+    sink: SchemaDumpCache,
     patterns: Vec<TablePattern>,
 }
 
@@ -242,16 +243,16 @@ impl SchemaSync {
         patterns: Vec<TablePattern>,
     ) -> Self {
         Self {
-            source: DumpCache(source, Mutex::default()),
-            sink: DumpCache(sink, Mutex::default()),
+            source: SchemaDumpCache(source, Mutex::default()),
+            sink: SchemaDumpCache(sink, Mutex::default()),
             patterns,
         }
     }
 
     async fn inventory(
         &self,
-        session: &WriterSession,
-        shapes: &[Arc<TableShape>],
+        session: &DestinationSession,
+        shapes: &[Arc<TableDefinition>],
     ) -> Result<TableInventory> {
         let source = self.source.0.borrow().await?;
         TableInventory::read(&source, &session.client, shapes)
@@ -259,7 +260,11 @@ impl SchemaSync {
             .inspect(|_| source.give_back())
     }
 
-    async fn dump(&self, session: &WriterSession, all: &TableInventory) -> Result<SchemaDumps> {
+    async fn dump(
+        &self,
+        session: &DestinationSession,
+        all: &TableInventory,
+    ) -> Result<SchemaDumps> {
         let client = self.source.0.borrow().await?;
         let is_replicated = |name: &TableName| all.is_replicated(name);
         let ((source, from), (sink, to)) = tokio::try_join!(
@@ -284,8 +289,8 @@ impl SchemaSync {
     /// Returns the tables from which [`Self::create_tables`] will drop partitions.
     pub(crate) async fn regrouped(
         &self,
-        session: &WriterSession,
-        shapes: &[Arc<TableShape>],
+        session: &DestinationSession,
+        shapes: &[Arc<TableDefinition>],
     ) -> Result<BTreeSet<String>> {
         Ok(self
             .inventory(session, shapes)
@@ -299,8 +304,8 @@ impl SchemaSync {
     /// Renames the tables that the source has renamed. A resync must follow.
     pub(crate) async fn rename_tables(
         &self,
-        session: &WriterSession,
-        shapes: &[Arc<TableShape>],
+        session: &DestinationSession,
+        shapes: &[Arc<TableDefinition>],
     ) -> Result<()> {
         self.inventory(session, shapes)
             .await?
@@ -311,13 +316,13 @@ impl SchemaSync {
     /// Returns what the destination lacks for the missing tables. Changes nothing.
     pub(crate) async fn preflight(
         &self,
-        session: &WriterSession,
-        shapes: &[Arc<TableShape>],
+        session: &DestinationSession,
+        shapes: &[Arc<TableDefinition>],
     ) -> Result<Vec<CheckFinding>> {
         let all = self.inventory(session, shapes).await?;
         let dumps = self.dump(session, &all).await?;
         let foreign = foreign(&dumps.source, &all);
-        let pairs = dumps.pairs(session, SchemaStage::Live).into_iter();
+        let pairs = dumps.pairs(session, SchemaCopyStage::Live).into_iter();
         let missing =
             pairs.filter(|(entry, there)| there.is_none() && !foreign.contains(&entry.id));
         let missing: Vec<_> = missing.map(|(entry, _)| entry).collect();
@@ -332,9 +337,9 @@ impl SchemaSync {
 
     async fn misplaced_extensions(
         &self,
-        session: &WriterSession,
+        session: &DestinationSession,
         archive: &PgDumpArchive,
-        missing: &[&TocEntry],
+        missing: &[&PgDumpTocEntry],
     ) -> Result<Vec<CheckFinding>> {
         const SCHEMAS: &str = "select extname::text, nspname::text from pg_extension e \
             join pg_namespace n on n.oid = extnamespace where e.oid = any($1)";
@@ -365,14 +370,14 @@ impl SchemaSync {
 
     async fn prerequisites(
         &self,
-        session: &WriterSession,
-        entries: &[&TocEntry],
+        session: &DestinationSession,
+        entries: &[&PgDumpTocEntry],
     ) -> Result<Vec<CheckFinding>> {
         let source = self.source.0.borrow().await?;
         let oids = entries.iter().map(|entry| entry.oid).collect::<Vec<_>>();
         let roles: Vec<String> = source.values(ROLES, &[&oids]).await.map_err(failed)?;
         source.give_back();
-        let names = |name: fn(&TocEntry) -> Option<&str>| {
+        let names = |name: fn(&PgDumpTocEntry) -> Option<&str>| {
             Vec::from_iter(
                 entries
                     .iter()
@@ -397,8 +402,8 @@ impl SchemaSync {
     /// Returns whether anything has changed.
     pub(crate) async fn create_tables(
         &self,
-        session: &WriterSession,
-        shapes: &[Arc<TableShape>],
+        session: &DestinationSession,
+        shapes: &[Arc<TableDefinition>],
         may_drop: bool,
     ) -> Result<bool> {
         let sink = &*session.client;
@@ -436,7 +441,7 @@ impl SchemaSync {
             .unzip();
         sink.rows(record, &[&names, &roots]).await.map_err(failed)?;
         let refused = self
-            .restore(session, shapes, SchemaStage::Tables)
+            .restore(session, shapes, SchemaCopyStage::Tables)
             .await?
             .unwrap_or_default();
         let all = self.inventory(session, shapes).await?;
@@ -467,29 +472,29 @@ impl SchemaSync {
     /// `None` if it lacked nothing.
     pub(crate) async fn restore(
         &self,
-        session: &WriterSession,
-        shapes: &[Arc<TableShape>],
-        stage: SchemaStage,
+        session: &DestinationSession,
+        shapes: &[Arc<TableDefinition>],
+        stage: SchemaCopyStage,
     ) -> Result<Option<Vec<String>>> {
         let all = self.inventory(session, shapes).await?;
         let dumps = self.dump(session, &all).await?;
         let mut skipped = foreign(&dumps.source, &all);
         // A table must be recorded before it is created.
-        let is_unrecorded = |entry: &TocEntry| {
+        let is_unrecorded = |entry: &PgDumpTocEntry| {
             entry.kind == "TABLE"
                 && !all.may_exist(&TableName::new(&entry.schema, &entry.name), stage)
         };
         skipped.extend(toc::with_dependents(&dumps.source.entries, is_unrecorded));
-        let is_due = |entry: &TocEntry| match stage {
+        let is_due = |entry: &PgDumpTocEntry| match stage {
             // No role may read rows before their policies are there.
-            SchemaStage::Tables => {
+            SchemaCopyStage::Tables => {
                 let is_grant = entry.kind == "ACL"
                     && ["TABLE ", "COLUMN "]
                         .iter()
                         .any(|on| entry.name.starts_with(on));
                 !is_grant && !entry.is(&["CONSTRAINT", "FK CONSTRAINT", "INDEX"])
             }
-            SchemaStage::Types => {
+            SchemaCopyStage::Types => {
                 entry.is(&[
                     "SCHEMA",
                     "EXTENSION",
@@ -499,8 +504,8 @@ impl SchemaSync {
                     "FUNCTION",
                 ]) || entry.kind == "ACL" && entry.name.starts_with("FUNCTION ")
             }
-            SchemaStage::Keys => entry.is(&["CONSTRAINT", "INDEX", "INDEX ATTACH"]),
-            SchemaStage::Consistent | SchemaStage::Live => true,
+            SchemaCopyStage::Keys => entry.is(&["CONSTRAINT", "INDEX", "INDEX ATTACH"]),
+            SchemaCopyStage::Consistent | SchemaCopyStage::Live => true,
         };
         let pairs = dumps.pairs(session, stage).into_iter();
         let lacking = pairs.filter(|(entry, there)| {
@@ -515,7 +520,7 @@ impl SchemaSync {
         }
         // Otherwise a function would belong to driftless's role, and might run with its rights.
         refuse(&self.prerequisites(session, &due).await?)?;
-        let options: &[_] = if stage == SchemaStage::Tables {
+        let options: &[_] = if stage == SchemaCopyStage::Tables {
             &["--section=pre-data"]
         } else {
             &[]
@@ -532,20 +537,20 @@ impl SchemaSync {
     /// [`Self::restore`] would bring.
     pub(crate) async fn differences(
         &self,
-        session: &WriterSession,
-        shapes: &[Arc<TableShape>],
-        stage: SchemaStage,
+        session: &DestinationSession,
+        shapes: &[Arc<TableDefinition>],
+        stage: SchemaCopyStage,
         counts_additions: bool,
     ) -> Result<Vec<CheckFinding>> {
         let mut all = self.inventory(session, shapes).await?;
         let owned: Vec<_> = shapes
             .iter()
-            .map(|shape| TableShape::clone(shape))
+            .map(|shape| TableDefinition::clone(shape))
             .collect();
         let counterparts = catalog::counterparts(&session.client, &owned).await?;
         let mut found = all.take_replaced(&counterparts);
         let dumps = self.dump(session, &all).await?;
-        let level = |foreign: &BTreeSet<u32>, entry: &TocEntry| {
+        let level = |foreign: &BTreeSet<u32>, entry: &PgDumpTocEntry| {
             if foreign.contains(&entry.id) {
                 FindingSeverity::Warning
             } else {
@@ -558,7 +563,7 @@ impl SchemaSync {
             .entries
             .iter()
             .chain(&dumps.source.others)
-            .map(TocEntry::key)
+            .map(PgDumpTocEntry::key)
             .collect();
         for (name, _) in all
             .orphans()
@@ -583,7 +588,7 @@ impl SchemaSync {
             let advice = match &*extra.kind {
                 "COMMENT" | "TABLE ATTACH" | "INDEX ATTACH" | "SEQUENCE OWNED BY" => continue,
                 "ACL" => diff::in_place(
-                    &TocEntry {
+                    &PgDumpTocEntry {
                         sql: String::new(),
                         ..extra.clone()
                     },

@@ -3,16 +3,16 @@
 
 use std::sync::Arc;
 
-use driftless_core::endpoint::SchemaAlignment;
+use driftless_core::endpoint::SchemaSyncScope;
 use driftless_core::error::Result;
 use driftless_core::model::{CheckFinding, FindingSeverity};
 
 use super::{SchemaSync, failed};
-use crate::destination::session::{WriterSession, get};
+use crate::destination::session::{DestinationSession, get};
 use crate::raw::sequences::lookup::{SequenceValue, find_sequences};
 use crate::raw::sequences::set_statement;
 use crate::session::TypedQueries as _;
-use crate::table_shape::TableShape;
+use crate::table_shape::TableDefinition;
 
 /// Restricts [`set_statement`] to those that are behind their values.
 const BEHIND: &str = "case when has_sequence_privilege(seqrelid, 'select') \
@@ -41,9 +41,9 @@ impl SchemaSync {
     /// have used up what was left. Returns what is in the way, and `with_missing` also the sequences that it lacks.
     pub(crate) async fn align_sequences(
         &self,
-        session: &WriterSession,
-        shapes: &[Arc<TableShape>],
-        how: SchemaAlignment,
+        session: &DestinationSession,
+        shapes: &[Arc<TableDefinition>],
+        how: SchemaSyncScope,
         with_missing: bool,
     ) -> Result<Vec<CheckFinding>> {
         let source = self.source.0.borrow().await?;
@@ -70,14 +70,14 @@ impl SchemaSync {
         };
         let mut found = Vec::new();
         match how {
-            SchemaAlignment::Compare | SchemaAlignment::DryRun => {}
-            SchemaAlignment::Replica => drop(
+            SchemaSyncScope::Compare | SchemaSyncScope::DryRun => {}
+            SchemaSyncScope::Replica => drop(
                 ask(&format!("{} and {BEHIND}", set_statement(true)), |one| {
                     one.last
                 })
                 .await?,
             ),
-            SchemaAlignment::Live => {
+            SchemaSyncScope::Live => {
                 ask(&set_statement(true), |one| one.last).await?;
                 ask(&set_statement(false), |one| one.first).await?;
                 // The comparison has refused those that were unreadable before.

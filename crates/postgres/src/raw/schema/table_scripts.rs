@@ -10,10 +10,10 @@ use driftless_core::model::CheckFinding;
 use parking_lot::Mutex;
 use tokio_postgres::Client;
 
-use super::toc::{self, TocEntry};
-use super::{DumpCache, archive, inventory};
+use super::toc::{self, PgDumpTocEntry};
+use super::{SchemaDumpCache, archive, inventory};
 use crate::sql_name::{TableName, literal, quoted, unless};
-use crate::table_shape::{CreateTableScript, TableShape};
+use crate::table_shape::{CreateTableScript, TableDefinition};
 use crate::{PostgresConnector, fingerprint};
 
 /// LIMIT: how often a dump is tried. It gives way to each migration.
@@ -22,9 +22,9 @@ const UNRECORDED: &str = "the schema is not recorded, so an applier of the topic
 
 /// The scripts of one source.
 pub(crate) struct TableScriptCache {
-    dump: DumpCache,
+    dump: SchemaDumpCache,
     /// Each table as it was at its last dump, by its object id.
-    known: Mutex<HashMap<u32, TableShape>>,
+    known: Mutex<HashMap<u32, TableDefinition>>,
     /// The object ids of those whose definition has changed since the last [`Self::take_redefined`].
     redefined: Mutex<BTreeSet<u32>>,
     /// The last error that was logged.
@@ -35,7 +35,7 @@ impl TableScriptCache {
     pub(crate) fn new(source: PostgresConnector) -> Self {
         let (known, redefined, failure) = Default::default();
         Self {
-            dump: DumpCache(source, Mutex::default()),
+            dump: SchemaDumpCache(source, Mutex::default()),
             known,
             redefined,
             failure,
@@ -43,7 +43,7 @@ impl TableScriptCache {
     }
 
     /// Gives each of `shapes` its current script. `client` is a session at the source.
-    pub(crate) async fn attach(&self, client: &Client, shapes: &mut [TableShape]) {
+    pub(crate) async fn attach(&self, client: &Client, shapes: &mut [TableDefinition]) {
         let mut failure = None;
         for _ in 0..ATTEMPTS {
             failure = Box::pin(self.refresh(client, shapes)).await.err();
@@ -69,7 +69,7 @@ impl TableScriptCache {
     }
 
     /// The same for one table of the stream. Asks the source only if the columns have changed.
-    pub(crate) async fn attach_known(&self, client: &Client, shape: &mut TableShape) {
+    pub(crate) async fn attach_known(&self, client: &Client, shape: &mut TableDefinition) {
         let known = self
             .known
             .lock()
@@ -83,14 +83,14 @@ impl TableScriptCache {
     }
 
     /// Returns the tables for which a dump has found another definition since the last call.
-    pub(crate) fn take_redefined(&self) -> Vec<TableShape> {
+    pub(crate) fn take_redefined(&self) -> Vec<TableDefinition> {
         let oids = std::mem::take(&mut *self.redefined.lock());
         oids.iter()
             .filter_map(|oid| self.known.lock().get(oid).cloned())
             .collect()
     }
 
-    async fn refresh(&self, client: &Client, shapes: &[TableShape]) -> Result<()> {
+    async fn refresh(&self, client: &Client, shapes: &[TableDefinition]) -> Result<()> {
         let all = inventory::relations(client).await?;
         let exists: BTreeSet<u32> = all.values().map(|one| one.oid).collect();
         self.known.lock().retain(|oid, _| exists.contains(oid));
@@ -104,7 +104,7 @@ impl TableScriptCache {
         let is_wanted = |name: &TableName| wanted.contains(&all[name].oid);
         let (archive, _) = self.dump.get(client, &all, &is_wanted, &[]).await?;
         for shape in shapes {
-            let now = TableShape {
+            let now = TableDefinition {
                 script: script(&archive.entries, shape.oid),
                 ..shape.clone()
             };
@@ -126,7 +126,7 @@ pub(crate) async fn finding(client: &Client) -> Result<Option<CheckFinding>> {
 }
 
 /// Returns the script of the table `oid`. Keys and indexes are built later, so it has only what they need.
-fn script(all: &[TocEntry], oid: u32) -> CreateTableScript {
+fn script(all: &[PgDumpTocEntry], oid: u32) -> CreateTableScript {
     let Some(table) = all
         .iter()
         .find(|entry| entry.kind == "TABLE" && entry.oid == oid)
@@ -168,7 +168,7 @@ fn script(all: &[TocEntry], oid: u32) -> CreateTableScript {
     }
 }
 
-fn statement(entry: &TocEntry) -> String {
+fn statement(entry: &PgDumpTocEntry) -> String {
     let sql = match entry.sql.rsplit_once("\nALTER ") {
         // The roles may be gone with the source. But such a function must not get the rights of driftless's role.
         Some((sql, last)) if last.contains(" OWNER TO ") && !sql.contains(" SECURITY DEFINER") => {

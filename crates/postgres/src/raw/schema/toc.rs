@@ -32,7 +32,7 @@ const PARTS: [&str; 14] = [
 
 /// One object, or its privileges or comment.
 #[derive(Clone, Debug, Default)]
-pub(super) struct TocEntry {
+pub(super) struct PgDumpTocEntry {
     /// The number in its archive.
     pub id: u32,
     /// The object id at the server; 0 if it has none.
@@ -48,7 +48,7 @@ pub(super) struct TocEntry {
     pub sql: String,
 }
 
-impl TocEntry {
+impl PgDumpTocEntry {
     fn parse(text: &str) -> Option<Self> {
         let (head, body) = text.split_once("\n--\n")?;
         let (id, rest) = head.split_once(" (class ")?;
@@ -117,7 +117,7 @@ impl TocEntry {
     }
 }
 
-impl std::fmt::Display for TocEntry {
+impl std::fmt::Display for PgDumpTocEntry {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{} {:?}", self.kind, self.name)?;
         if self.schema == "-" {
@@ -129,12 +129,12 @@ impl std::fmt::Display for TocEntry {
 }
 
 /// Returns the entries of a script, each after those that it needs.
-pub(super) fn parse(script: &str) -> Result<Vec<TocEntry>> {
+pub(super) fn parse(script: &str) -> Result<Vec<PgDumpTocEntry>> {
     let mut seen = BTreeSet::new();
     let all = script
         .split(MARKER)
         .skip(1)
-        .map(|text| TocEntry::parse(text).filter(|entry| seen.insert(entry.id)));
+        .map(|text| PgDumpTocEntry::parse(text).filter(|entry| seen.insert(entry.id)));
     let malformed =
         || Error::config("cannot read the output of pg_restore: the head of an entry is malformed");
     all.collect::<Option<_>>().ok_or_else(malformed)
@@ -142,8 +142,8 @@ pub(super) fn parse(script: &str) -> Result<Vec<TocEntry>> {
 
 /// Returns the numbers of the entries that `is_root` accepts, and of all that depend on them.
 pub(super) fn with_dependents<'e>(
-    all: impl IntoIterator<Item = &'e TocEntry>,
-    is_root: impl Fn(&TocEntry) -> bool,
+    all: impl IntoIterator<Item = &'e PgDumpTocEntry>,
+    is_root: impl Fn(&PgDumpTocEntry) -> bool,
 ) -> BTreeSet<u32> {
     let mut found = BTreeSet::new();
     for entry in all {
@@ -157,10 +157,10 @@ pub(super) fn with_dependents<'e>(
 /// Keeps the tables, the other objects whose names `patterns` cover, their parts, and all that these need. Leaves out
 /// what `is_left_out` accepts, and what depends on that. Returns the entries that it has removed.
 pub(super) fn select(
-    all: &mut Vec<TocEntry>,
+    all: &mut Vec<PgDumpTocEntry>,
     patterns: &[TablePattern],
-    is_left_out: impl Fn(&TocEntry) -> bool,
-) -> Vec<TocEntry> {
+    is_left_out: impl Fn(&PgDumpTocEntry) -> bool,
+) -> Vec<PgDumpTocEntry> {
     let left_out = with_dependents(&*all, is_left_out);
     let by_id: HashMap<_, _> = all.iter().map(|entry| (entry.id, entry)).collect();
     // Only `*` matches the empty name. The catalog does not know which extensions the bodies of functions need.

@@ -19,10 +19,10 @@ use driftless_core::error::Result;
 use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 
-use super::lookup::{FoundSequences, SequenceValue};
+use super::lookup::{DiscoveredSequences, SequenceValue};
 use crate::body::ColumnValue;
 use crate::sql_name;
-use crate::table_shape::TableShape;
+use crate::table_shape::TableDefinition;
 use crate::wire::Lsn;
 
 /// LIMIT: the sink's sequence stays ahead of the source's by a margin. The margin is the source's advance between the
@@ -46,7 +46,7 @@ pub(crate) struct SerialColumn {
     bounds: (i64, i64),
 }
 
-pub(crate) fn serials(shape: &TableShape) -> Vec<SerialColumn> {
+pub(crate) fn serials(shape: &TableDefinition) -> Vec<SerialColumn> {
     let serial = |sequence: &crate::table_shape::ColumnSequence| {
         let column = shape
             .column(&sequence.column)
@@ -86,12 +86,12 @@ fn beyond(value: i64, other: i64, increment: i64) -> i64 {
 
 /// The value that each of the sink's sequences must get. `pending` holds the values that are not yet in a batch.
 #[derive(Default)]
-pub(crate) struct SinkSequences {
+pub(crate) struct DestinationSequenceTargets {
     known: hashbrown::HashMap<String, i64, foldhash::fast::RandomState>,
     pending: BTreeMap<String, i64>,
 }
 
-impl SinkSequences {
+impl DestinationSequenceTargets {
     /// Processes the value that an inserted row has drawn from a sequence.
     #[inline]
     pub(crate) fn drawn(&mut self, serial: &SerialColumn, value: i64) {
@@ -152,10 +152,10 @@ pub(crate) fn spawn_reader<F>(
     every: Duration,
 ) -> JoinHandle<()>
 where
-    F: Future<Output = Result<(Lsn, FoundSequences)>> + Send,
+    F: Future<Output = Result<(Lsn, DiscoveredSequences)>> + Send,
 {
     tokio::spawn(async move {
-        let mut drawn = LastValues::default();
+        let mut drawn = LastSequenceValues::default();
         let mut warned = BTreeSet::new();
         let mut failing = false;
         loop {
@@ -192,9 +192,9 @@ where
 
 /// The last reading of each sequence, by name.
 #[derive(Default)]
-struct LastValues(HashMap<String, i64>);
+struct LastSequenceValues(HashMap<String, i64>);
 
-impl LastValues {
+impl LastSequenceValues {
     /// Returns the value for the sink's sequence: the source's `value` plus a margin. Returns `None` if the source's
     /// sequence is at the start of its range, because the sink's cannot be behind then.
     fn ahead(&mut self, value: &SequenceValue) -> Option<SequenceReading> {
@@ -240,7 +240,7 @@ mod tests {
 
     #[test]
     fn sequence_reading_is_set_ahead_of_expected_draws() {
-        let mut drawn = LastValues::default();
+        let mut drawn = LastSequenceValues::default();
         let mut ahead = |last, increment, called| {
             drawn
                 .ahead(&value(last, increment, called))
@@ -287,8 +287,9 @@ mod tests {
                 increment: 1,
             }]
         };
-        let mut sink = SinkSequences::default();
-        let pending = |sink: &mut SinkSequences| sink.take_pending().into_values().next();
+        let mut sink = DestinationSequenceTargets::default();
+        let pending =
+            |sink: &mut DestinationSequenceTargets| sink.take_pending().into_values().next();
         sink.read(&read(10), true);
         assert_eq!(pending(&mut sink), Some(10));
         sink.drawn(&serial, 10);

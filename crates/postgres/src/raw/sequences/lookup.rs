@@ -6,7 +6,7 @@ use tokio_postgres::Client;
 use super::read_states;
 use crate::catalog::query::{get, query};
 use crate::catalog::read::{SEQUENCES, sequence};
-use crate::catalog::{TablePattern, TableScope, covers};
+use crate::catalog::{ReplicatedTableScope, TablePattern, covers};
 use crate::sql_name::TableName;
 use crate::table_shape::ColumnSequence;
 
@@ -42,7 +42,7 @@ pub struct SequenceValue {
 
 /// The sequences that were found: those that this role may read, and the others.
 #[derive(Clone, Debug, Default)]
-pub struct FoundSequences {
+pub struct DiscoveredSequences {
     /// The state of each sequence that could be read.
     pub values: Vec<SequenceValue>,
     /// Names of the sequences that this role may not read, quoted.
@@ -50,13 +50,13 @@ pub struct FoundSequences {
 }
 
 /// Reads the state of each sequence that one of `tables` (object ids) uses, and of each standalone sequence that
-/// matches `patterns`. If the role may not read a sequence, its name goes into [`FoundSequences::refused`].
+/// matches `patterns`. If the role may not read a sequence, its name goes into [`DiscoveredSequences::refused`].
 pub async fn find_sequences(
     client: &Client,
     tables: &[u32],
     patterns: &[TablePattern],
-) -> Result<FoundSequences> {
-    let mut found = FoundSequences::default();
+) -> Result<DiscoveredSequences> {
+    let mut found = DiscoveredSequences::default();
     let mut readable = Vec::new();
     let mut all = used_by(client, tables).await?;
     all.extend(free_sequences(client, patterns).await?);
@@ -89,8 +89,11 @@ pub async fn find_sequences(
 }
 
 /// Whether a scope includes sequences that belong to no column.
-pub(crate) async fn has_free_sequences(client: &Client, scope: &TableScope) -> Result<bool> {
-    let TableScope::Raw(patterns) = scope else {
+pub(crate) async fn has_free_sequences(
+    client: &Client,
+    scope: &ReplicatedTableScope,
+) -> Result<bool> {
+    let ReplicatedTableScope::Raw(patterns) = scope else {
         return Ok(false);
     };
     Ok(!free_sequences(client, patterns).await?.is_empty())
