@@ -34,13 +34,13 @@ use driftless_core::model::{
 };
 use driftless_core::sink::CommitLimits;
 use driftless_core::source::{BoxedFuture, ChangeStream, Source};
-use driftless_core::timing::TimingSettings;
-use driftless_engine::admission::Overrides;
+use driftless_core::timing_settings::TimingSettings;
 use driftless_engine::clock::RealClock;
-use driftless_engine::lane::executor::ThreadLaneExecutor;
+use driftless_engine::engine_status::EngineStatusHandle;
+use driftless_engine::lane::lane_executor::ThreadLaneExecutor;
 use driftless_engine::pipeline::{EnginePipeline, EngineSettings};
 use driftless_engine::replication_mode::ReplicationMode;
-use driftless_engine::status::EngineStatusHandle;
+use driftless_engine::write_admission::Overrides;
 use driftless_journal::pitr::{EmptyStore, ReplaySource, ReplaySpan, ReplaySpeed};
 use driftless_journal::relay::{AckPolicy, JournalRelay, RelaySettings};
 use driftless_journal::{

@@ -20,8 +20,8 @@ pub mod config;
 mod daemon;
 mod notify;
 mod objects;
-mod owner;
 mod pipeline;
+mod pipeline_ownership;
 mod pitr;
 mod recovery;
 mod registry;
@@ -33,8 +33,8 @@ pub use crate::pipeline::live_status::BackupStatus;
 pub use driftless_core::endpoint::PipelineSide;
 pub use driftless_core::error::{Error, ErrorKind, RemedyCommand, Result};
 pub use driftless_core::model::{ConsentScope, FindingSeverity};
-pub use driftless_engine::admission::Overrides;
 pub use driftless_engine::status_reason::StatusReason;
+pub use driftless_engine::write_admission::Overrides;
 pub use driftless_lifecycle::TimelineName;
 pub use driftless_teleport::rewind_review::{
     RewindChoices, RewindConsequences, RewindVersionChoice,
@@ -53,10 +53,10 @@ pub use self::commands::promote::{
 pub use self::commands::restore_site::{RestoreOptions, SiteRestoreReport};
 pub use self::commands::resume::{BrakeHoldPreview, HeldChanges, PreparedResume};
 pub use self::config::{Config, PipelineConfig};
+pub use self::pipeline::command_reports::{CheckResult, CloneReport, RestoreReport, VerifyReport};
+pub use self::pipeline::pipeline_status::{PipelineState, PipelineStatus};
 pub use self::pipeline::replaced_items::OverwrittenItems;
-pub use self::pipeline::reports::{CheckResult, CloneReport, RestoreReport, VerifyReport};
 pub use self::pipeline::source_health::SourceHealth;
-pub use self::pipeline::status::{PipelineState, PipelineStatus};
 pub use self::pipeline::status_reasons::StatusReasons;
 pub use self::registry::BackendRegistry;
 pub use self::replicator::Replicator;

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use driftless_backup::ProductionSourceEvidence;
-use driftless_core::append_only::TamperAlarm;
+use driftless_core::append_only_policy::TamperAlarm;
 use driftless_core::error::{ErrorKind, Result};
 use driftless_core::model::{ConsentScope, TopicPartition};
 use driftless_engine::status_reason::StatusReason;
@@ -23,15 +23,15 @@ use crate::commands::resume::{HeldChanges, PreparedResume};
 use crate::commands::{check, forget, status};
 use crate::config::Config;
 use crate::daemon::controller::DaemonController;
-use crate::daemon::pipelines::OpenedPipelines;
-use crate::daemon::{lone_primary, verdict_monitor};
+use crate::daemon::pipeline_runner::OpenedPipelines;
+use crate::daemon::{primary_without_replica, verdict_monitor};
+use crate::pipeline::command_reports::{CheckResult, CloneReport, VerifyReport};
 use crate::pipeline::live_status::LiveStatus;
-use crate::pipeline::reports::{CheckResult, CloneReport, VerifyReport};
-use crate::pipeline::status::{PipelineState, PipelineStatus, ProcessStatus};
+use crate::pipeline::pipeline_status::{PipelineState, PipelineStatus, ProcessStatus};
 use crate::pipeline::{control_socket, source_readers};
-use crate::recovery::direction::{self, ClusterDirections};
+use crate::recovery::cluster_sites::ClusterSites;
 use crate::recovery::observe::ClusterView;
-use crate::recovery::sites::ClusterSites;
+use crate::recovery::replication_direction::{self, ClusterDirections};
 use crate::verdict::ProtectionVerdict;
 
 /// Checks, copies, runs, verifies and promotes the pipelines of a [`Config`]. Cheap to clone.
@@ -118,7 +118,7 @@ impl Replicator {
 
         Ok(Self {
             written: Arc::clone(&self.written),
-            config: Arc::new(direction::apply(&self.written, &directions)?),
+            config: Arc::new(replication_direction::apply(&self.written, &directions)?),
         })
     }
 
@@ -546,7 +546,7 @@ impl Replicator {
                 .primary()
                 .filter(|site| !view.topology.is_replica(site.other()))
             {
-                readers.extend(lone_primary::readers(
+                readers.extend(primary_without_replica::readers(
                     &self.written,
                     sites.name(),
                     view.topology.direction_from(primary),
@@ -554,7 +554,7 @@ impl Replicator {
             }
         }
 
-        let mut config = direction::apply(&self.written, &directions)?;
+        let mut config = replication_direction::apply(&self.written, &directions)?;
         // Such a reader has left something only where it has run.
         readers.retain(|reader| source_readers::folder(&config, reader).is_dir());
         config.backup_pipelines.extend(readers);

@@ -19,7 +19,7 @@ use driftless_core::error::{Error, Result};
 use driftless_core::model::{
     BrakeHold, Checkpoint, DatasetKind, StoreItemCounts, UnixMicros, versioned_document,
 };
-use driftless_core::timing::wall_clock;
+use driftless_core::timing_settings::wall_clock;
 use driftless_engine::session_plan;
 use driftless_journal::relay::{CapturePause, SourceHeadObservation};
 use driftless_lifecycle::{PrimaryClaim, ReplicationDirection, SitePair, TimelineId};

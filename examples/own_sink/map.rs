@@ -5,7 +5,7 @@ use std::future::ready;
 use std::sync::Arc;
 
 use driftless_core::error::{Error, Result};
-use driftless_core::ledger::{self, CommitSequenceState, LaneTakeover};
+use driftless_core::lane_ownership::{self, CommitSequenceState, LaneTakeover};
 use driftless_core::model::{
     ChangeBatch, ChangeOp, ChangeSelection, LaneClaim, LaneCommit, LaneRecord, PipelineId,
     PipelineRecord, Position, SourceTable,
@@ -40,7 +40,7 @@ impl Data {
     fn claim(&mut self, claim: &LaneClaim) -> Result<LaneRecord> {
         let known = self.records.get(&claim.pipeline);
         if known.is_none() {
-            ledger::refuse_neighbours(
+            lane_ownership::refuse_neighbours(
                 claim,
                 "the map",
                 self.records.keys().map(PipelineId::as_str),
@@ -100,7 +100,7 @@ impl Sink for Map {
         Box::pin(async {
             let mut data = self.0.lock();
             if let Some(now) = data.records.get(pipeline) {
-                ledger::refuse_if_claimed(pipeline, seen, now)?;
+                lane_ownership::refuse_if_claimed(pipeline, seen, now)?;
             }
             data.records.remove(pipeline);
             Ok(())

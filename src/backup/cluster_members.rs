@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::config::{AnyPipeline, BackupMemberConfig, Config};
 use crate::pipeline::source_readers::{self, ReadOnlyJournal};
-use crate::recovery::direction;
+use crate::recovery::replication_direction;
 use crate::registry::events;
 
 /// LIMIT: after so many `TaskPeriods::backup`, an hour, a shipper looks for holes. It also compares an audit log whose
@@ -66,7 +66,7 @@ pub(crate) fn reader_of(
     direction: ReplicationDirection,
 ) -> AnyPipeline {
     match (&written.dst, &written.leader) {
-        (Some(dst), Some(_)) => direction::reader_of(
+        (Some(dst), Some(_)) => replication_direction::reader_of(
             config,
             &written.clone().with_dst(Arc::clone(dst)),
             direction,

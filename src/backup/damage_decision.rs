@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use driftless_backup::BackedUpBrakeState;
 use driftless_core::model::{BrakeHold, DetectedDamage, commit_time};
+use driftless_engine::engine_status::EngineStatus;
 use driftless_engine::session_plan;
-use driftless_engine::status::EngineStatus;
 use jiff::Timestamp;
 
 use super::damage_scanner::{DamageReport, OperatorAcceptedDamage, merged};

@@ -9,8 +9,8 @@ use driftless_core::model::{
     BrakeHold, ChangeBatch, DetectedDamage, HeldDamageBacklog, Position, StoreItemCounts,
     UnixMicros, commit_time,
 };
-use driftless_core::transform::RowTransform;
-use driftless_engine::brake::{DamageBrake, DamageBrakeRules, DeletionThreshold, WINDOW};
+use driftless_core::row_transform::RowTransform;
+use driftless_engine::damage_brake::{DamageBrake, DamageBrakeRules, DeletionThreshold, WINDOW};
 use driftless_journal::relay::blocking;
 use driftless_journal::{
     JournalDisk, JournalEventRecord, JournalKeyring, JournalReadOutcome, JournalReader, snapshots,

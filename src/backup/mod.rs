@@ -1,12 +1,12 @@
 //! Backups: `backup` and `check` here; what `run` does in `continuous` and `capture`; and reading them in `read`.
 
-pub(crate) mod capture;
+pub(crate) mod backup_history;
+pub(crate) mod backup_only_pipeline;
 pub(crate) mod cluster_members;
-pub(crate) mod continuous;
+pub(crate) mod continuous_backup;
 mod damage_decision;
 pub(crate) mod damage_scanner;
-pub(crate) mod files;
-pub(crate) mod read;
+pub(crate) mod extra_file_backup;
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
@@ -20,9 +20,9 @@ use driftless_core::error::{Error, Result};
 use driftless_core::failpoint;
 use driftless_core::model::PipelineId;
 use driftless_core::model::{BrakeHold, CheckFinding, DataLayout, TopicPartition};
-use driftless_core::telemetry::waits::waiting;
+use driftless_core::telemetry::wait_registry::waiting;
 use driftless_lifecycle::{ConfiguredSite, PrimaryClaim};
-use driftless_objects::layout::ObjectLayout;
+use driftless_objects::object_layout::ObjectLayout;
 use driftless_teleport::cluster_summary::derived_id;
 use driftless_teleport::init::BackedUpTeleportConfig;
 use jiff::Timestamp;
@@ -32,9 +32,9 @@ use crate::backup::damage_scanner::SnapshotItemCounter;
 use crate::config::{AnyPipeline, BackupConfig, BackupMemberConfig, Config, DeletionThreshold};
 use crate::pipeline::source_readers::{self, ReadOnlyJournal};
 use crate::pitr::history_writer;
-use crate::recovery::direction;
+use crate::recovery::cluster_sites::ClusterSites;
 use crate::recovery::observe::ClusterView;
-use crate::recovery::sites::ClusterSites;
+use crate::recovery::replication_direction;
 use crate::state_dir::{StateDir, unusable};
 
 /// Returns the pipelines that have a backup.
@@ -148,7 +148,7 @@ pub(crate) async fn record_acceptance(config: &Config, name: &str) -> Result<()>
         .find(|one| one.name == name)
         .and_then(|one| Some((one.backup.clone()?, one)));
     if let Some((backup, pipeline)) = backup.filter(|(_, one)| config.replica_of(one).is_none())
-        && let Some(_ownership) = crate::owner::acquire(&local)?
+        && let Some(_ownership) = crate::pipeline_ownership::acquire(&local)?
     {
         back_up(
             config,
@@ -185,7 +185,7 @@ fn uploader(
         dataset: src.dataset(),
         lacks_commit_times: src.traits().lacks_commit_times,
         sites,
-        host: crate::owner::host(),
+        host: crate::pipeline_ownership::host(),
         declared: None,
         members: backup
             .members
@@ -242,7 +242,7 @@ pub(crate) async fn back_up(
     standing: ProductionSourceEvidence,
 ) -> Result<OnDemandBackup> {
     // A snapshot of an abandoned source would be the newest one, so a restore would undo all since the failover.
-    let (primary, timeline) = direction::primary_of(config, pipeline)
+    let (primary, timeline) = replication_direction::primary_of(config, pipeline)
         .await
         .map_err(|error| error.during(format!("back up {}", pipeline.name)))?;
 
@@ -333,7 +333,7 @@ async fn take_snapshot(
         hold.clone_from(&brake.hold);
     };
 
-    let (files, unread) = files::read(&backup.files).await;
+    let (files, unread) = extra_file_backup::read(&backup.files).await;
     let writing = Box::pin(uploader.back_up(&*source.store, &files, judge));
     let snapshot = waiting(
         format!("the backup of {} in {}", source.place, backup.location),
@@ -376,7 +376,8 @@ pub(crate) async fn begin_timeline(config: &Config, view: &ClusterView) {
     } else {
         ConfiguredSite::Src
     };
-    let primary = direction::reader_of(config, replica, view.topology.direction_from(side));
+    let primary =
+        replication_direction::reader_of(config, replica, view.topology.direction_from(side));
     let Some(backup) = &primary.backup else {
         return;
     };
@@ -429,7 +430,7 @@ pub(crate) fn report_damage(config: &Config, backup: &BackupConfig) {
 
 /// Checks a backup's bucket and files. Changes nothing.
 pub(crate) async fn findings(backup: &BackupConfig, layout: DataLayout) -> Vec<CheckFinding> {
-    let (files, unread) = files::read(&backup.files).await;
+    let (files, unread) = extra_file_backup::read(&backup.files).await;
     let mut found: Vec<_> = unread.iter().map(CheckFinding::of_error).collect();
     if layout == DataLayout::Cluster {
         let teleport = files

@@ -7,7 +7,7 @@ use clap_complete::Shell;
 use driftless_core::error::{Error, Result};
 
 use crate::cli::args::Cli;
-use crate::cli::print::ResultPrinter;
+use crate::cli::result_printer::ResultPrinter;
 
 /// Prints the script with which `shell` completes commands and options.
 pub(crate) fn completions(shell: Shell, printer: ResultPrinter) -> Result<()> {

@@ -1,36 +1,36 @@
 //! The command-line program around the library: arguments, output and exit code.
 //!
-//! The library returns values and prints nothing. This module prints the values. Only `print.rs` writes to stdout;
+//! The library returns values and prints nothing. This module prints the values. Only `result_printer.rs` writes to stdout;
 //! logs, progress and errors go to stderr.
 
 mod args;
-mod backup;
+mod backup_command;
 mod confirm;
 #[cfg(feature = "sqlite")]
 mod demo;
-mod exit;
-mod failover;
-mod history;
-mod history_archive;
-mod init;
-mod journal;
+mod exit_codes;
+mod failover_commands;
+mod history_commands;
+mod history_source;
+mod init_command;
+mod journal_command;
 mod man_pages;
 mod message;
 mod page;
-mod print;
 mod progress;
 mod receipts;
-mod replay;
-mod replicate;
+mod replay_command;
+mod replication_commands;
 mod restore;
+mod result_printer;
 mod run_as_owner;
 mod signals;
 mod status_server;
 mod status_watch;
 mod systemd;
-mod tail;
+mod tail_command;
 mod telemetry;
-mod test_cluster;
+mod test_cluster_filters;
 
 use std::path::Path;
 use std::sync::atomic::Ordering;
@@ -42,20 +42,20 @@ use args::{
 };
 use driftless_core::error::{Error, Result};
 use driftless_core::model::FindingSeverity;
-use driftless_core::telemetry::waits;
-use driftless_engine::admission::Overrides;
-use history_archive::OpenedHistorySource;
-use print::ResultPrinter;
+use driftless_core::telemetry::wait_registry;
+use driftless_engine::write_admission::Overrides;
+use history_source::OpenedHistorySource;
+use result_printer::ResultPrinter;
 use rustix::process::geteuid;
 use status_watch::StatusWatchScreen;
 
 use self::telemetry::LogLineFormat;
 use crate::config::{self, Config};
-use crate::recovery::direction;
+use crate::recovery::replication_direction;
 use crate::state_dir::StateDir;
 use crate::{CheckResult, ProtectionLevel, Replicator};
 
-pub use exit::ProgramExitCode;
+pub use exit_codes::ProgramExitCode;
 
 /// LIMIT: how long a finished command waits for calls that nothing needs any more, and that cannot be cancelled: the
 /// lookup of a name in a lost region, or a read from its file system.
@@ -77,7 +77,7 @@ pub fn main() -> ProgramExitCode {
             };
         }
     };
-    exit::install_panic_hook(output.json);
+    exit_codes::install_panic_hook(output.json);
     start_logs(output);
     keep_memory_private();
     let started_as = geteuid();
@@ -94,7 +94,7 @@ pub fn main() -> ProgramExitCode {
             run_as_owner::name(geteuid().as_raw())
         );
     }
-    done.unwrap_or_else(|error| exit::report(&error, output.json))
+    done.unwrap_or_else(|error| exit_codes::report(&error, output.json))
 }
 
 fn start_logs(output: OutputArgs) {
@@ -139,12 +139,12 @@ fn block_on<T>(command: impl Future<Output = Result<T>>) -> Result<T> {
         .build();
     let runtime =
         runtime.map_err(|error| Error::transient("cannot start the runtime").because(error))?;
-    runtime.spawn(waits::log_long_waits());
+    runtime.spawn(wait_registry::log_long_waits());
 
     // ORDERING: SeqCst for both, see the panic hook.
-    exit::IS_RUNTIME_GONE.store(false, Ordering::SeqCst);
+    exit_codes::IS_RUNTIME_GONE.store(false, Ordering::SeqCst);
     let done = runtime.block_on(command);
-    exit::IS_RUNTIME_GONE.store(true, Ordering::SeqCst);
+    exit_codes::IS_RUNTIME_GONE.store(true, Ordering::SeqCst);
     runtime.shutdown_timeout(SHUTDOWN);
     done
 }
@@ -161,7 +161,9 @@ fn run(command: &CliCommand, printer: ResultPrinter) -> Result<ProgramExitCode> 
     };
     match command {
         CliCommand::Init(options) if options.reverse => reverse(options, printer),
-        CliCommand::Init(options) => init::run(options, printer).map(|()| ProgramExitCode::Done),
+        CliCommand::Init(options) => {
+            init_command::run(options, printer).map(|()| ProgramExitCode::Done)
+        }
         CliCommand::Status(options) => {
             block_on(status(&as_the_service(&options.sides)?, options, printer))
         }
@@ -171,7 +173,7 @@ fn run(command: &CliCommand, printer: ResultPrinter) -> Result<ProgramExitCode> 
             printer,
         )),
         CliCommand::Promote(options) => {
-            let keys = history_archive::identity(options.identity.as_deref())?;
+            let keys = history_source::identity(options.identity.as_deref())?;
             let sides = &options.sides;
             let mut config = match options.source_lost || options.at.is_some() {
                 true if sides.src.is_none() => load_without_source(&sides.target)?,
@@ -181,25 +183,25 @@ fn run(command: &CliCommand, printer: ResultPrinter) -> Result<ProgramExitCode> 
                 .operator_role
                 .clone()
                 .or(config.standby.operator_role);
-            block_on(Box::pin(failover::promote(
+            block_on(Box::pin(failover_commands::promote(
                 &Replicator::new(config)?,
                 options,
                 keys,
                 printer,
             )))
         }
-        CliCommand::Resume(options) => block_on(failover::resume(
+        CliCommand::Resume(options) => block_on(failover_commands::resume(
             &replacing(&options.sides, options.replace_copy)?,
             options.assume.into(),
             printer,
         )),
-        CliCommand::Failback(options) => block_on(failover::failback(
+        CliCommand::Failback(options) => block_on(failover_commands::failback(
             &replacing(&options.sides, options.replace_copy)?,
             options.print_iam,
             printer,
         )),
         #[cfg(feature = "sqlite")]
-        CliCommand::Drill(options) => block_on(Box::pin(failover::drill(
+        CliCommand::Drill(options) => block_on(Box::pin(failover_commands::drill(
             &OpenedHistorySource::load(&options.archive, load)?,
             options,
             printer,
@@ -208,32 +210,34 @@ fn run(command: &CliCommand, printer: ResultPrinter) -> Result<ProgramExitCode> 
         CliCommand::Drill(_) => Err(Error::config(
             "cannot run a drill: this build lacks the feature `sqlite`",
         )),
-        CliCommand::Gate(options) => block_on(failover::gate(
+        CliCommand::Gate(options) => block_on(failover_commands::gate(
             &require_rows(load_without_source(&options.target)?.without_captures()?)?,
             options,
             printer,
         )),
         CliCommand::Forget(options) if options.slot_only => block_on(drop_slot(
-            &require_rows(direction::as_cached(&load_sides(&options.sides)?)?)?,
+            &require_rows(replication_direction::as_cached(&load_sides(
+                &options.sides,
+            )?)?)?,
             &options.sides.target,
             printer,
         )),
-        CliCommand::Forget(options) => block_on(failover::forget(
+        CliCommand::Forget(options) => block_on(failover_commands::forget(
             &Replicator::new(load_sides(&options.sides)?)?,
             options.assume.into(),
             printer,
         )),
-        CliCommand::Backup(options) => backup::run(options, printer),
-        CliCommand::Run(options) => block_on(replicate::run(
+        CliCommand::Backup(options) => backup_command::run(options, printer),
+        CliCommand::Run(options) => block_on(replication_commands::run(
             &Replicator::new(to_write(options)?)?,
             options,
             printer,
         )),
-        CliCommand::Clone(options) => block_on(replicate::clone(
+        CliCommand::Clone(options) => block_on(replication_commands::clone(
             &Replicator::new(to_write(options)?)?,
             printer,
         )),
-        CliCommand::Replay(options) => block_on(Box::pin(replay::replay(
+        CliCommand::Replay(options) => block_on(Box::pin(replay_command::replay(
             load_for_history(&options.archive, options.overwrite)?,
             options,
             printer,
@@ -250,16 +254,16 @@ fn run(command: &CliCommand, printer: ResultPrinter) -> Result<ProgramExitCode> 
                 options.replace_copy,
                 options.takeover,
             )?;
-            block_on(replicate::compare(
+            block_on(replication_commands::compare(
                 &Replicator::new(config)?,
                 options,
                 printer,
             ))
         }
-        CliCommand::Tail(options) => block_on(tail::run(options, printer)),
-        CliCommand::History(options) => history::history(options, printer),
-        CliCommand::Show(options) => history::show(options, printer),
-        CliCommand::Journal(what) => journal::run(what, printer),
+        CliCommand::Tail(options) => block_on(tail_command::run(options, printer)),
+        CliCommand::History(options) => history_commands::history(options, printer),
+        CliCommand::Show(options) => history_commands::show(options, printer),
+        CliCommand::Journal(what) => journal_command::run(what, printer),
         CliCommand::Schema => printer
             .text(include_str!("../../packaging/clone.schema.json"))
             .map(|()| ProgramExitCode::Done),
@@ -282,13 +286,13 @@ fn reverse(options: &InitArgs, printer: ResultPrinter) -> Result<ProgramExitCode
         pipelines: options.pipelines.clone(),
     };
     let all = read(target, config::load)?;
-    let text = crate::commands::reverse::reverse(target.config.path(), &target.pipelines);
+    let text = crate::commands::reverse_config::reverse(target.config.path(), &target.pipelines);
 
     // Only that thread changes its user: only root may be able to write beside the configuration.
-    let check = || block_on(failover::refuse_replicas(&enter(all, target)?));
+    let check = || block_on(failover_commands::refuse_replicas(&enter(all, target)?));
     std::thread::scope(|scope| scope.spawn(check).join())
         .map_err(|_| Error::bug("cannot ask the destinations"))??;
-    failover::write_like(
+    failover_commands::write_like(
         target.config.path(),
         options.output.as_deref(),
         &text?,
@@ -321,7 +325,7 @@ async fn check(
     printer: ResultPrinter,
 ) -> Result<ProgramExitCode> {
     if options.print_iam {
-        crate::commands::iam::policies(&[replicator.config()])?
+        crate::commands::iam_policies::policies(&[replicator.config()])?
             .iter()
             .try_for_each(|policy| printer.policy(policy))?;
         return Ok(ProgramExitCode::Done);
@@ -467,7 +471,7 @@ fn load_sides(ConfigOrUrisArgs { target, src, dst }: &ConfigOrUrisArgs) -> Resul
     message::advise_with("SRC DST".to_owned());
 
     // Its threads have ended before `enter` changes the user.
-    let config = block_on(Box::pin(config::uris::between(src, dst)))?;
+    let config = block_on(Box::pin(config::uri_config::between(src, dst)))?;
     enter(config, target)
 }
 

@@ -8,14 +8,14 @@ use std::io::{IsTerminal as _, Write};
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use driftless_core::yaml::write::printable;
-use driftless_engine::status::{EngineStatus, PipelinePhase};
+use driftless_core::yaml::yaml_writer::printable;
+use driftless_engine::engine_status::{EngineStatus, PipelinePhase};
 use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
 use tokio::time::Instant;
 
-use crate::cli::print::{number, size};
+use crate::cli::result_printer::{number, size};
 use crate::pipeline::live_status::LiveStatus;
-use crate::pipeline::status::{PipelineState, reasons};
+use crate::pipeline::pipeline_status::{PipelineState, reasons};
 
 const REDRAW_INTERVAL: Duration = Duration::from_millis(200);
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
@@ -272,7 +272,7 @@ impl RateMeter {
 
 #[cfg(test)]
 mod tests {
-    use driftless_engine::status::ScanProgress;
+    use driftless_engine::engine_status::ScanProgress;
 
     use super::*;
 

@@ -9,7 +9,7 @@ use driftless_teleport::filter::item_classes::ItemClass;
 use driftless_teleport::rewind_review::RewindConsequences;
 
 use crate::cli::message::{TerminalColour, UserMessage};
-use crate::cli::print::{counted, number};
+use crate::cli::result_printer::{counted, number};
 #[cfg(feature = "sqlite")]
 use crate::commands::drill::DrillReport;
 use crate::commands::resume::{BrakeHoldPreview, HeldChanges};

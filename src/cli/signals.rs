@@ -7,7 +7,7 @@ use driftless_core::error::{Error, Result};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
-use crate::cli::exit::ProgramExitCode;
+use crate::cli::exit_codes::ProgramExitCode;
 use crate::pipeline::scratch_folder;
 
 /// Listens for signals. The first signal cancels the returned token, and logs how to stop at once.

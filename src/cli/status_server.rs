@@ -18,8 +18,8 @@ use axum::response::{Html, Response};
 use axum::routing::get;
 use axum::{Json, Router, middleware};
 use driftless_core::error::{Error, ErrorKind, Result};
-use driftless_core::timing::wall_clock;
-use driftless_core::yaml::write::printable;
+use driftless_core::timing_settings::wall_clock;
+use driftless_core::yaml::yaml_writer::printable;
 use driftless_journal::relay::blocking;
 use jiff::Timestamp;
 use metrics_exporter_prometheus::PrometheusHandle;
@@ -29,14 +29,14 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::telemetry;
-use crate::cli::page::history::StatusPageHistory;
+use crate::cli::page::page_history::StatusPageHistory;
 use crate::cli::page::{StatusPagePipeline, page};
 use crate::config::AnyPipeline;
-use crate::daemon::pipelines::{PipelineRoster, PipelineRosterEntry};
+use crate::daemon::pipeline_runner::{PipelineRoster, PipelineRosterEntry};
 use crate::daemon::verdict_monitor::ProtectionMonitor;
 use crate::pipeline::http_server::serve;
+use crate::pipeline::pipeline_status::{PipelineState, ProcessStatus, unready};
 use crate::pipeline::protection_overview::{ProtectionOverview, RecentChangeFollower};
-use crate::pipeline::status::{PipelineState, ProcessStatus, unready};
 use crate::pitr::restorable_periods::HistoryPeriods;
 use crate::verdict::PipelineSafeguards;
 
@@ -419,7 +419,7 @@ mod tests {
     use std::io::{Read as _, Write as _};
 
     use crate::pipeline::live_status::LiveStatus;
-    use driftless_engine::status::PipelinePhase;
+    use driftless_engine::engine_status::PipelinePhase;
 
     use super::*;
 

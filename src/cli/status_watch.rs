@@ -5,15 +5,15 @@ use std::time::{Duration, Instant};
 
 use driftless_core::error::Result;
 use driftless_core::model::time;
-use driftless_core::timing::wall_clock;
-use driftless_core::yaml::write::printable;
+use driftless_core::timing_settings::wall_clock;
+use driftless_core::yaml::yaml_writer::printable;
 use driftless_engine::status_reason::StatusReason;
 use jiff::Timestamp;
 
 use crate::cli::message::{self, TerminalColour, TerminalStyle, terminal_width};
-use crate::cli::print::{ResultPrinter, cut, lag, number, stdout_style, write};
 use crate::cli::progress::left;
-use crate::pipeline::status::{PipelineState, PipelineStatus, ProcessStatus};
+use crate::cli::result_printer::{ResultPrinter, cut, lag, number, stdout_style, write};
+use crate::pipeline::pipeline_status::{PipelineState, PipelineStatus, ProcessStatus};
 
 /// Clears the screen and moves to its first line.
 const CLEAR: &str = "\x1b[H\x1b[2J";

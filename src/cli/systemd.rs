@@ -23,7 +23,8 @@ pub(super) async fn report(monitor: Arc<ProtectionMonitor>) {
         // This takes the lock of each pipeline's status, so the watchdog also notices a deadlock there.
         let verdict = monitor.verdict();
         let reason = verdict.reasons.first().map_or("", |worst| &worst.what);
-        let line = driftless_core::yaml::write::printable(&format!("{}. {reason}", verdict.level));
+        let line =
+            driftless_core::yaml::yaml_writer::printable(&format!("{}. {reason}", verdict.level));
 
         if let Err(error) = sd_notify::notify(&[state, NotifyState::Status(line.trim_end())]) {
             tracing::debug!(%error, "cannot reach systemd");

@@ -3,7 +3,7 @@
 
 use driftless_core::error::{Error, Result};
 use driftless_core::telemetry::names;
-use driftless_core::yaml::write::printable;
+use driftless_core::yaml::yaml_writer::printable;
 use metrics::{Unit, describe_counter, describe_gauge, gauge};
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 use parking_lot::Mutex;

@@ -12,23 +12,23 @@ use driftless_core::model::{
 };
 use driftless_core::page_reader::any_row;
 use driftless_core::store::RowStore;
-use driftless_core::telemetry::waits::waiting;
-use driftless_engine::preflight::{self, refusals};
+use driftless_core::telemetry::wait_registry::waiting;
+use driftless_engine::preflight::{self, preflight_refusals};
 
 use crate::commands::snapshot_cost::{cost, monthly};
-use crate::commands::standby;
+use crate::commands::standby_check;
 use crate::config::{
     AnyPipeline, Config, DestinationSettingsField, ObjectPipelineConfig, PipelineConfig,
     SnapshotConfig,
 };
 use crate::notify::{WebhookNotifier, WebhookPayload};
 use crate::objects::{self, OpenObjectPipeline};
-use crate::owner;
+use crate::pipeline::command_reports::CheckResult;
 use crate::pipeline::open_pipeline::OpenPipeline;
-use crate::pipeline::probe::{inspect, is_copied_once};
-use crate::pipeline::reports::CheckResult;
-use crate::pipeline::status::was_consistent;
-use crate::pipeline::{compatibility, hold, pipeline_builder, source_readers};
+use crate::pipeline::pipeline_status::was_consistent;
+use crate::pipeline::progress_probe::{inspect, is_copied_once};
+use crate::pipeline::{brake_hold, compatibility, pipeline_builder, source_readers};
+use crate::pipeline_ownership;
 use crate::verdict::ProtectionLevel;
 use crate::{Replicator, backup};
 
@@ -46,7 +46,7 @@ pub(crate) async fn check_objects(
         Ok(route) => {
             let found = waiting(
                 format!("the listings of {}", pipeline.name),
-                objects::check::check(&route),
+                objects::preflight_checks::check(&route),
             )
             .await;
             found
@@ -247,7 +247,7 @@ impl FindingCollector {
         mut route: OpenPipeline,
         pipeline: &PipelineConfig,
     ) {
-        if let Err(error) = owner::may_acquire(&route.local) {
+        if let Err(error) = pipeline_ownership::may_acquire(&route.local) {
             self.error("", &error);
         }
         let ((), identity) = tokio::join!(
@@ -275,7 +275,7 @@ impl FindingCollector {
         if let Some(database) = &route.sink.database
             && !database.exists().await.unwrap_or(true)
         {
-            match standby::server_findings(config, &route).await {
+            match standby_check::server_findings(config, &route).await {
                 Ok(findings) => self.add_all("standby", findings),
                 Err(error) => self.error("dst", &error),
             }
@@ -305,14 +305,14 @@ impl FindingCollector {
         self.refusals(&route, config, record.as_ref()).await;
         if pipeline.src.slice().is_none_or(|slice| slice.index == 0) {
             let state = (!is_empty).then_some(&route);
-            match Box::pin(standby::review(config, &route, state)).await {
+            match Box::pin(standby_check::review(config, &route, state)).await {
                 Ok(review) => self.add_all("standby", review.findings),
                 Err(error) => self.error("dst", &error),
             }
             if pipeline.leader.is_none() {
                 self.add_all(
                     "standby",
-                    Vec::from_iter(standby::broken_hook(config).await),
+                    Vec::from_iter(standby_check::broken_hook(config).await),
                 );
             }
         }
@@ -393,7 +393,7 @@ impl FindingCollector {
         record: Option<&PipelineRecord>,
     ) {
         let pipeline = pipeline_builder::observer(route, config);
-        let found = refusals::refusals(&pipeline, record).await;
+        let found = preflight_refusals::refusals(&pipeline, record).await;
         let is_reported =
             |finding: &CheckFinding| self.list.iter().any(|known| known.what == finding.what);
         let source: Vec<CheckFinding> = found
@@ -533,7 +533,7 @@ impl FindingCollector {
     }
 
     async fn check_record(&mut self, route: &OpenPipeline, record: &PipelineRecord) {
-        if let Ok(Some(hold)) = hold::pending(route).await {
+        if let Ok(Some(hold)) = brake_hold::pending(route).await {
             self.add("dst", FindingSeverity::Error, hold.to_string(), "");
         }
         if route.pipeline.lanes != crate::config::LaneCount::Auto
@@ -567,7 +567,7 @@ impl FindingCollector {
     /// Returns the pipeline's owner if it is still running. Ignores an owner that uses the same state directory as this
     /// process.
     async fn live_owner(&self, route: &OpenPipeline, record: &PipelineRecord) -> Option<OwnerId> {
-        if owner::peek(&route.local).as_ref() == Some(&record.owner) {
+        if pipeline_ownership::peek(&route.local).as_ref() == Some(&record.owner) {
             return None;
         }
         tokio::time::sleep(route.timing.limits.owner_watch).await;

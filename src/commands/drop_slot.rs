@@ -9,10 +9,10 @@ use driftless_core::error::{Error, Result};
 use driftless_core::model::{CheckFinding, FindingSeverity};
 
 use crate::config::{AnyPipeline, Config};
+use crate::pipeline::command_reports::DroppedSlotReport;
 use crate::pipeline::control_socket::{self, LocalProcessState};
-use crate::pipeline::reports::DroppedSlotReport;
+use crate::pipeline::pipeline_status::PipelineState;
 use crate::pipeline::source_readers::unchosen_readers;
-use crate::pipeline::status::PipelineState;
 use crate::state_dir::StateDir;
 
 /// Removes the slots and publications of the configured pipelines. `named` is true if the user chose them with `-p`.

@@ -17,12 +17,12 @@ use driftless_core::model::{
     BrakeHold, Checkpoint, DetectedDamage, FindingSeverity, TopicPartition,
 };
 use driftless_core::page_reader::any_row;
-use driftless_core::telemetry::waits::waiting;
-use driftless_core::timing::wall_clock;
-use driftless_engine::phase::hold::{census, removals};
+use driftless_core::telemetry::wait_registry::waiting;
+use driftless_core::timing_settings::wall_clock;
+use driftless_engine::engine_status::PipelinePhase;
+use driftless_engine::phase::brake_hold::{census, removals};
 use driftless_engine::preflight::holds_data;
-use driftless_engine::preflight::refusals::refusals;
-use driftless_engine::status::PipelinePhase;
+use driftless_engine::preflight::preflight_refusals::refusals;
 use driftless_lifecycle::{
     AdvisedCommand, ConfiguredSite, LifecycleCommand, TransitionAction, TransitionOverrides,
 };
@@ -34,20 +34,20 @@ use crate::backup;
 use crate::commands::promote::mark_primary::drop_slot;
 use crate::config::{Config, PipelineConfig, SnapshotConfig};
 use crate::daemon::command_lock::CommandLock;
-use crate::daemon::pipelines::OpenedPipelines;
-use crate::objects::{OpenObjectPipeline, one_shot};
-use crate::owner;
+use crate::daemon::pipeline_runner::OpenedPipelines;
+use crate::objects::{OpenObjectPipeline, one_shot_commands};
 use crate::pipeline::live_status::LiveStatus;
 use crate::pipeline::open_pipeline::OpenPipeline;
+use crate::pipeline::pipeline_status::was_consistent;
 use crate::pipeline::replaced_items::{self, OverwrittenItems};
 use crate::pipeline::source_health::{SourceHealth, harm_since};
-use crate::pipeline::status::was_consistent;
-use crate::pipeline::{copy, hold, pipeline_builder, probe};
-use crate::recovery::direction::{self, ClusterDirections};
+use crate::pipeline::{brake_hold, clone_once, pipeline_builder, progress_probe};
+use crate::pipeline_ownership;
+use crate::recovery::cluster_sites::ClusterSites;
 use crate::recovery::execute::release;
-use crate::recovery::guard::DestinationWritePermit;
 use crate::recovery::observe::{ClusterView, CommandEvidence};
-use crate::recovery::sites::ClusterSites;
+use crate::recovery::replication_direction::{self, ClusterDirections};
+use crate::recovery::write_guard::DestinationWritePermit;
 use crate::state_dir::StateDir;
 
 /// What a failback did to one pipeline. Field names are stable: scripts read them.
@@ -94,8 +94,8 @@ pub(crate) async fn failback(config: &Config) -> Result<Vec<FailbackReport>> {
         };
         turns.iter().map(one).collect()
     };
-    let before = direction::apply(written, &directions(|replica| replica))?;
-    let after = direction::apply(written, &directions(ConfiguredSite::other))?;
+    let before = replication_direction::apply(written, &directions(|replica| replica))?;
+    let after = replication_direction::apply(written, &directions(ConfiguredSite::other))?;
 
     let mut routes = Vec::new();
     for pipeline in &after.pipelines {
@@ -177,7 +177,7 @@ impl ClusterFailback {
             return Err(Error::bug("the life cycle names no replica"));
         };
         if replica == ConfiguredSite::Src {
-            direction::refuse_one_way_cluster(written, sites.name())?;
+            replication_direction::refuse_one_way_cluster(written, sites.name())?;
         }
 
         let turn = Self {
@@ -229,7 +229,7 @@ impl ClusterFailback {
                 .map_err(|error| error.during(format!("fail back {name}")))?;
         }
 
-        let record = probe::inspect(route).await?;
+        let record = progress_probe::inspect(route).await?;
         if let Some(servers) = route.heartbeats() {
             servers.before_claim(record.as_ref()).await?;
         }
@@ -274,7 +274,7 @@ impl ClusterFailback {
     }
 
     async fn carry_out(&mut self, before: &Config, routes: &[OpenPipeline]) -> Result<()> {
-        let owner = owner::identify(&self.view.sites.state_dir)?;
+        let owner = pipeline_ownership::identify(&self.view.sites.state_dir)?;
 
         for pipeline in before.pipelines.iter().filter(|one| self.enrolls(one)) {
             let receipt = self.view.receipt(pipeline.destination(), &pipeline.name);
@@ -325,7 +325,7 @@ impl ClusterFailback {
     async fn note_other_copier(&self) -> Result<()> {
         let sites = &self.view.sites;
         match sites.pipeline_owner(self.replica).await? {
-            Some(owner) if !owner::is_this_folder(&sites.state_dir, &owner) => {
+            Some(owner) if !pipeline_ownership::is_this_folder(&sites.state_dir, &owner) => {
                 sites.state_dir.update(|state| state.failed_back = None)
             }
             _ => Ok(()),
@@ -365,7 +365,7 @@ async fn fetch_events(config: &Config, pipeline: &PipelineConfig) -> Result<()> 
     let mut route = OpenPipeline::open(config, &adding)?;
     // The log is append-only, so this changes nothing that the cluster has written.
     route.permit = DestinationWritePermit::Granted;
-    let owner = owner::identify(&route.local)?;
+    let owner = pipeline_ownership::identify(&route.local)?;
 
     release(&route.sink, &route.id, &owner, None).await?;
     let work = pipeline_builder::pipeline(
@@ -375,7 +375,7 @@ async fn fetch_events(config: &Config, pipeline: &PipelineConfig) -> Result<()> 
         LiveStatus::new(&adding.name),
         CancellationToken::new(),
     );
-    let copied = copy::once(work, &route).await;
+    let copied = clone_once::once(work, &route).await;
     release(&route.sink, &route.id, &owner, None)
         .await
         .and(copied.map(drop))
@@ -390,7 +390,7 @@ async fn complete_replicas(config: &Config, routes: &[OpenPipeline]) -> Result<(
     };
     for route in routes {
         if route.source.topic.is_some()
-            || !probe::ObservedPipelineRecord::read(route)
+            || !progress_probe::ObservedPipelineRecord::read(route)
                 .await?
                 .is_run_elsewhere(route, route.timing.limits.long_owner_watch())
                 .await?
@@ -402,7 +402,7 @@ async fn complete_replicas(config: &Config, routes: &[OpenPipeline]) -> Result<(
         sites
             .borrow(
                 sites.cached_direction().source.other(),
-                &owner::identify(&sites.state_dir)?,
+                &pipeline_ownership::identify(&sites.state_dir)?,
             )
             .await?;
     }
@@ -447,7 +447,7 @@ async fn refuse_absent(config: &Config, pipeline: &PipelineConfig) -> Result<()>
         return Ok(());
     }
     let old = OpenPipeline::open(config, config.origin_of(pipeline).unwrap_or(pipeline))?;
-    probe::head(&old).await.map(drop).map_err(|error| {
+    progress_probe::head(&old).await.map(drop).map_err(|error| {
         let why = format!("cannot fail back to {}: {error:#}", old.source.place);
         offer_to_create(Error::transient(why))
     })
@@ -516,7 +516,7 @@ async fn refuse_stale_topic(route: &OpenPipeline) -> Result<()> {
         return Ok(());
     };
 
-    probe::head(route).await?;
+    progress_probe::head(route).await?;
     if topic.complete().is_some() && topic.delay(wall_clock()) <= route.pipeline.lag_budget {
         return Ok(());
     }
@@ -530,12 +530,12 @@ async fn refuse_stale_topic(route: &OpenPipeline) -> Result<()> {
 async fn until(routes: &[OpenPipeline], is_reached: impl Fn(&Checkpoint) -> bool) -> Result<()> {
     for route in routes {
         // The pipeline creates a missing destination, and says why one does not answer.
-        while !matches!(probe::inspect(route).await, Ok(Some(record)) if is_reached(&record.frontier()))
+        while !matches!(progress_probe::inspect(route).await, Ok(Some(record)) if is_reached(&record.frontier()))
         {
             tokio::time::sleep(route.timing.periods.tick).await;
         }
 
-        if let Some(hold) = hold::pending(route).await? {
+        if let Some(hold) = brake_hold::pending(route).await? {
             return Err(Error::config(hold.to_string()).during(format!("fail back {}", route.id)));
         }
     }
@@ -545,7 +545,8 @@ async fn until(routes: &[OpenPipeline], is_reached: impl Fn(&Checkpoint) -> bool
 /// Copies the missing objects. None is ever removed, so a failure loses nothing.
 async fn copy_objects(config: &Config) {
     for pipeline in &config.object_pipelines {
-        let copied = async { one_shot::copy(&OpenObjectPipeline::open(config, pipeline)?).await };
+        let copied =
+            async { one_shot_commands::copy(&OpenObjectPipeline::open(config, pipeline)?).await };
         match Box::pin(copied).await {
             Ok(copied) => tracing::info!(
                 "copied {} objects from {} to {}",

@@ -5,7 +5,7 @@ use std::time::Duration;
 use driftless_core::endpoint::PipelineSide;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{DataLayout, TopicPartition};
-use driftless_engine::admission::Overrides;
+use driftless_engine::write_admission::Overrides;
 use driftless_lifecycle::ConfiguredSite;
 use futures_util::future::{join_all, try_join_all};
 
@@ -15,9 +15,9 @@ use crate::commands::promote::{
 use crate::config::{Config, PipelineConfig};
 use crate::objects::OpenObjectPipeline;
 use crate::pipeline::open_pipeline::OpenPipeline;
-use crate::recovery::direction::{self, ClusterDirections};
+use crate::recovery::cluster_sites::ClusterSites;
 use crate::recovery::observe::{ClusterView, own_record};
-use crate::recovery::sites::ClusterSites;
+use crate::recovery::replication_direction::{self, ClusterDirections};
 
 /// A promotion that is checked, and has changed nothing yet.
 pub struct PreparedFailover {
@@ -121,7 +121,7 @@ impl PreparedFailover {
             );
         }
 
-        let config = direction::apply(written, &directions)?;
+        let config = replication_direction::apply(written, &directions)?;
         let source_lost = options.is_source_lost();
         // These permissions are for copies. Here they would hide a running server, or let a wrong source in.
         let config = Config {
@@ -144,7 +144,7 @@ impl PreparedFailover {
             join_all(
                 routes
                     .iter()
-                    .map(|route| Box::pin(promote::objects::probe(route)))
+                    .map(|route| Box::pin(promote::object_promotion::probe(route)))
             ),
         );
         let objects = routes.into_iter().zip(answers).collect();
@@ -278,7 +278,7 @@ impl PreparedFailover {
 
     async fn promote_objects(&self, dry_run: bool) -> Vec<PromotionReceipt> {
         join_all(self.objects.iter().map(|(route, answer)| {
-            Box::pin(promote::objects::promote(
+            Box::pin(promote::object_promotion::promote(
                 route,
                 answer,
                 !self.source_lost,

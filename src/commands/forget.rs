@@ -14,13 +14,13 @@ use driftless_lifecycle::LifecycleCommand;
 use crate::backup;
 use crate::commands::promote::mark_primary::drop_slot;
 use crate::config::Config;
-use crate::owner;
 use crate::pipeline::open_pipeline::OpenPipeline;
-use crate::pipeline::{hold, probe, replaced_items, source_readers};
+use crate::pipeline::{brake_hold, progress_probe, replaced_items, source_readers};
+use crate::pipeline_ownership;
 use crate::pitr::history_writer;
+use crate::recovery::cluster_sites::ClusterSites;
 use crate::recovery::execute::release;
 use crate::recovery::observe::CommandEvidence;
-use crate::recovery::sites::ClusterSites;
 use crate::state_dir::StateDir;
 
 /// A folder below `state_dir`: that of a pipeline to remove, or of its reader.
@@ -55,12 +55,12 @@ pub(crate) async fn forget(
     for pipeline in &config.pipelines {
         let route = OpenPipeline::open(config, pipeline)?;
         route.refuse_other_sides()?;
-        if probe::is_running(&route).await? {
+        if progress_probe::is_running(&route).await? {
             return Err(runs(&pipeline.name));
         }
         if !pipeline.dst.is_topic() {
             let facts = CommandEvidence {
-                hold: hold::edit(&route, |known| known).await?,
+                hold: brake_hold::edit(&route, |known| known).await?,
                 ..CommandEvidence::default()
             };
             let mut view = ClusterSites::open(config, pipeline)?
@@ -72,7 +72,10 @@ pub(crate) async fn forget(
                 .map_err(|error| error.during(format!("forget {}", pipeline.name)))?;
         }
         routes.push((
-            owner::acquire_or_fail(&route.local, &format!("forget {}", pipeline.name))?,
+            pipeline_ownership::acquire_or_fail(
+                &route.local,
+                &format!("forget {}", pipeline.name),
+            )?,
             route,
         ));
     }
@@ -89,7 +92,8 @@ pub(crate) async fn forget(
         .chain(alone)
     {
         owned.push(
-            owner::acquire(&StateDir::new(&config.state_dir, name))?.ok_or_else(|| runs(name))?,
+            pipeline_ownership::acquire(&StateDir::new(&config.state_dir, name))?
+                .ok_or_else(|| runs(name))?,
         );
     }
     let sources: Vec<_> = config.sources().collect();

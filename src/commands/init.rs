@@ -5,7 +5,7 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
 use driftless_core::error::{Error, Result};
-use driftless_objects::layout::ObjectLayout;
+use driftless_objects::object_layout::ObjectLayout;
 use driftless_objects::settings::ObjectEndpointSettings;
 use driftless_teleport::init::{InitOutput, InitRequest, configuration};
 
@@ -36,7 +36,7 @@ pub(crate) fn init(
 /// Writes the variables of the Terraform module beside the new configuration `file`, if it has a replica at AWS.
 /// Returns their file.
 pub(crate) fn save_terraform_variables(file: &Path) -> Result<Option<PathBuf>> {
-    let Some(variables) = super::iam::terraform_variables(&config::load(file)?)? else {
+    let Some(variables) = super::iam_policies::terraform_variables(&config::load(file)?)? else {
         return Ok(None);
     };
     let path = file.with_extension("auto.tfvars.json");
@@ -47,7 +47,7 @@ pub(crate) fn save_terraform_variables(file: &Path) -> Result<Option<PathBuf>> {
 pub(crate) fn protection(uri: &str) -> Option<(String, [String; 2])> {
     let _location = ObjectEndpointSettings::parse(uri, ObjectLayout::Backup).ok()?;
     cfg_select! {
-        feature = "buckets" => { driftless_objects::bucket::iam::protection(&_location) }
+        feature = "buckets" => { driftless_objects::bucket::iam_policy::protection(&_location) }
         _ => { None }
     }
 }

@@ -1,17 +1,17 @@
 //! One pipeline, whether it copies rows or objects.
 
 use driftless_core::error::{Error, Result};
-use driftless_core::telemetry::waits::of_pipeline;
+use driftless_core::telemetry::wait_registry::of_pipeline;
 use tokio_util::sync::CancellationToken;
 
 use crate::backup;
 use crate::commands::{check, resume, status};
 use crate::config::{Config, ObjectPipelineConfig, PipelineRef};
-use crate::objects::{OpenObjectPipeline, one_shot};
+use crate::objects::{OpenObjectPipeline, one_shot_commands};
+use crate::pipeline::command_reports::{CheckResult, CloneReport, VerifyReport};
 use crate::pipeline::live_status::LiveStatus;
-use crate::pipeline::reports::{CheckResult, CloneReport, VerifyReport};
-use crate::pipeline::status::PipelineStatus;
-use crate::pipeline::{copy, verify};
+use crate::pipeline::pipeline_status::PipelineStatus;
+use crate::pipeline::{clone_once, verify};
 use crate::state_dir::StateDir;
 
 /// How to compare both sides.
@@ -70,7 +70,7 @@ impl<'c> PipelineJob<'c> {
         let copied = match self.kind {
             PipelineRef::Backup(_) => return Err(self.no_replica()),
             PipelineRef::Rows(pipeline) => {
-                Box::pin(copy::copy(
+                Box::pin(clone_once::copy(
                     self.config,
                     pipeline,
                     self.status.clone(),
@@ -79,7 +79,7 @@ impl<'c> PipelineJob<'c> {
                 .await?
             }
             PipelineRef::Objects(pipeline) => stop
-                .run_until_cancelled(Box::pin(one_shot::copy(&self.open(pipeline)?)))
+                .run_until_cancelled(Box::pin(one_shot_commands::copy(&self.open(pipeline)?)))
                 .await
                 .transpose()?,
         };
@@ -112,7 +112,12 @@ impl<'c> PipelineJob<'c> {
                 .await?
             }
             PipelineRef::Objects(pipeline) => {
-                Box::pin(one_shot::verify(&self.open(pipeline)?, repair, contents)).await?
+                Box::pin(one_shot_commands::verify(
+                    &self.open(pipeline)?,
+                    repair,
+                    contents,
+                ))
+                .await?
             }
         };
         if verified.equal {
@@ -133,9 +138,11 @@ impl<'c> PipelineJob<'c> {
                 Box::pin(resume::name_backlog(self.config, pipeline, view)).await
             }
             PipelineRef::Backup(pipeline) => {
-                backup::capture::status(self.config, &pipeline.name).await
+                backup::backup_only_pipeline::status(self.config, &pipeline.name).await
             }
-            PipelineRef::Objects(pipeline) => one_shot::status(&self.open(pipeline)?).await,
+            PipelineRef::Objects(pipeline) => {
+                one_shot_commands::status(&self.open(pipeline)?).await
+            }
         }
     }
 

@@ -11,11 +11,11 @@ use driftless_core::error::Result;
 use driftless_core::model::{
     ChangeBatch, ChangeOp, LaneClaim, OwnerId, PipelineId, RowChange, StoredPipelineSettings,
 };
-use driftless_core::timing::wall_clock;
+use driftless_core::timing_settings::wall_clock;
 use driftless_objects::settings::ObjectEndpointSettings as ObjectSettings;
 use serde::Serialize;
 
-use crate::backup::read;
+use crate::backup::backup_history;
 use crate::config::{Config, PipelineConfig};
 use crate::pipeline::lane_writer::LaneWriter;
 use crate::pitr::history_writer;
@@ -95,7 +95,7 @@ impl MemberRestoreTarget {
 fn open_log(config: &Config, name: &str, dst: &Arc<dyn EndpointSettings>) -> Result<SinkEndpoint> {
     config.open_sink(&PipelineConfig::new(
         name,
-        read::encoding_of(&**dst),
+        backup_history::encoding_of(&**dst),
         Arc::clone(dst),
     ))
 }
@@ -110,7 +110,7 @@ async fn restore_events(
         AuditEventWriter::open(config, &history_writer::name(name, "restore"), dst).await?;
     let mut reader = member.events();
     while let Some((origin, batches)) = reader.next().await? {
-        let source = read::source(&origin, None)?;
+        let source = backup_history::source(&origin, None)?;
         let decoder = events(&*source)?;
         for row in batches.iter().flat_map(ChangeBatch::rows) {
             log.add(row, &*decoder, source.backend() == dst.backend());

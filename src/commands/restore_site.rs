@@ -14,8 +14,8 @@ use driftless_core::failpoint;
 use driftless_core::live_cluster_guard::LiveClusterGuard as _;
 use driftless_core::model::{BrakeHold, DataLayout, OwnerId, commit_time};
 use driftless_core::page_reader::any_row;
-use driftless_core::timing::wall_clock;
-use driftless_engine::admission::Overrides;
+use driftless_core::timing_settings::wall_clock;
+use driftless_engine::write_admission::Overrides;
 use driftless_lifecycle::{
     ConfiguredSite, LifecycleCommand, Refusal, SiteRole, TimelineFork, TimelineId, TimelineName,
     TimelineTree, TransitionAction,
@@ -27,29 +27,29 @@ use serde::Serialize;
 use tokio_util::sync::CancellationToken;
 
 use crate::backup::damage_scanner::OperatorAcceptedDamage;
-use crate::backup::{self, damage_scanner, read};
+use crate::backup::{self, backup_history, damage_scanner};
 use crate::commands::rewind_review::{
     JournalWithEncoding, RewindReviewer, add_kept, scratch_route,
 };
 use crate::config::{AnyPipeline, BackupConfig, BackupKeyring, Config, PipelineConfig};
 use crate::daemon::command_lock::CommandLock;
-use crate::owner::{self, PipelineOwnership};
+use crate::pipeline::command_reports::RestoreReport;
 use crate::pipeline::live_status::LiveStatus;
 use crate::pipeline::open_pipeline::OpenPipeline;
-use crate::pipeline::reports::RestoreReport;
 use crate::pipeline::scratch_folder::ScratchFolder;
 use crate::pipeline::source_readers::{self, ReadOnlyJournal};
-use crate::pipeline::{ca_pins, copy, pipeline_builder, probe};
-use crate::pitr::journal::HistoryBound;
-use crate::pitr::resolver::{
+use crate::pipeline::{ca_pins, clone_once, pipeline_builder, progress_probe};
+use crate::pipeline_ownership::{self, PipelineOwnership};
+use crate::pitr::journal_inspection::HistoryBound;
+use crate::pitr::restore::{RestoreWriteOptions, restore};
+use crate::pitr::time_resolver::{
     BackupHistory, JournalHistory, RecoveryTimeOrigin, offer_backup, refuse_outrun,
 };
-use crate::pitr::restore::{RestoreWriteOptions, restore};
-use crate::recovery::direction;
+use crate::recovery::cluster_sites::ClusterSites;
 use crate::recovery::execute::release;
-use crate::recovery::guard::DestinationWritePermit;
 use crate::recovery::observe::{ClusterView, CommandEvidence};
-use crate::recovery::sites::ClusterSites;
+use crate::recovery::replication_direction;
+use crate::recovery::write_guard::DestinationWritePermit;
 use crate::state_dir::StateDir;
 
 /// Which state [`crate::Replicator::restore`] writes, and where.
@@ -306,7 +306,7 @@ pub(crate) async fn restore_cluster(
                 }
             };
             let reader = PipelineConfig {
-                src: read::source(&download.last.origin, None)?,
+                src: backup_history::source(&download.last.origin, None)?,
                 ..origin.clone()
             };
             (
@@ -365,13 +365,13 @@ impl<'c> SiteRestore<'c> {
     ) -> Result<Option<Self>> {
         let reader = &source.reader;
         let mut pipeline = PipelineConfig {
-            src: read::encoding_of(&*reader.src),
+            src: backup_history::encoding_of(&*reader.src),
             ..reader.clone()
         }
         .with_dst(Arc::clone(dst));
         if reader.src.layout() != DataLayout::Cluster
             || !pipeline.is_standby()
-            || direction::refuse_one_way(&pipeline).is_err()
+            || replication_direction::refuse_one_way(&pipeline).is_err()
         {
             return Ok(None);
         }
@@ -584,7 +584,7 @@ impl<'c> SiteRestore<'c> {
             // The site now gets heartbeats of the past, and `Restoring` keeps its gate shut.
             route.permit = DestinationWritePermit::Granted;
             route.overwrites = true;
-            let owner = owner::identify(&local)?;
+            let owner = pipeline_ownership::identify(&local)?;
             for action in &actions {
                 if let TransitionAction::Restore(_) = action {
                     if !Box::pin(self.write(&route, &owner, &status, &stop)).await? {
@@ -651,8 +651,8 @@ impl<'c> SiteRestore<'c> {
                     .to_owned(),
             )
         };
-        let ownership =
-            owner::acquire(&StateDir::new(&self.config.state_dir, name))?.ok_or_else(running)?;
+        let ownership = pipeline_ownership::acquire(&StateDir::new(&self.config.state_dir, name))?
+            .ok_or_else(running)?;
         Ok((lock, Some(ownership)))
     }
 
@@ -741,7 +741,7 @@ impl<'c> SiteRestore<'c> {
 
         if let Some(servers) = route.heartbeats().filter(|_| !are_stopped) {
             servers
-                .before_claim(probe::inspect(route).await?.as_ref())
+                .before_claim(progress_probe::inspect(route).await?.as_ref())
                 .await?;
         }
         Ok(true)
@@ -774,7 +774,7 @@ impl<'c> SiteRestore<'c> {
             .iter()
             .any(|(key, _)| *key == "path");
         if (lives || is_path)
-            && origin.host != owner::host()
+            && origin.host != pipeline_ownership::host()
             && origin.sites.first() == Some(&route.sink.place)
         {
             return Err(self
@@ -879,7 +879,7 @@ impl<'c> SiteRestore<'c> {
             ..Overrides::default()
         };
         work.replaced = pipeline_builder::replaced(route, true, &work.status);
-        if copy::once(work, route).await?.is_none() {
+        if clone_once::once(work, route).await?.is_none() {
             return Ok(false);
         }
 

@@ -11,32 +11,32 @@ use driftless_core::model::{
     HeldDamageBacklog, RowChange, commit_time,
 };
 use driftless_core::store::RowStore;
-use driftless_engine::admission::{WriteRefusal, admit};
-use driftless_engine::brake::DamageBrake;
-use driftless_engine::phase::hold::{census, removals};
+use driftless_engine::damage_brake::DamageBrake;
+use driftless_engine::phase::brake_hold::{census, removals};
 use driftless_engine::status_reason::{LostItemCount, StatusReason};
+use driftless_engine::write_admission::{WriteRefusal, admit};
 use driftless_journal::JournalReader;
 use driftless_journal::relay::blocking;
 use driftless_lifecycle::{LifecycleCommand, TransitionAction};
 use driftless_teleport::filter::{self, item_classes};
 use driftless_teleport::vital_items::VitalItemSet;
-use driftless_teleport::{cluster_summary, resource_name, undo};
+use driftless_teleport::{cluster_summary, resource_name, resource_undo};
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use crate::backup;
 use crate::commands::history::show::each_item;
 use crate::config::{Config, PipelineConfig};
-use crate::owner;
-use crate::pipeline::hold::{edit, pending};
+use crate::pipeline::brake_hold::{edit, pending};
 use crate::pipeline::open_pipeline::OpenPipeline;
+use crate::pipeline::pipeline_status::PipelineStatus;
 use crate::pipeline::source_health::{SourceHealth, harm};
 use crate::pipeline::source_readers::ReadOnlyJournal;
-use crate::pipeline::status::PipelineStatus;
-use crate::pipeline::{ca_pins, pipeline_builder, probe};
-use crate::pitr::resolver::pause_at;
+use crate::pipeline::{ca_pins, pipeline_builder, progress_probe};
+use crate::pipeline_ownership;
+use crate::pitr::time_resolver::pause_at;
+use crate::recovery::cluster_sites::ClusterSites;
 use crate::recovery::observe::{ClusterView, CommandEvidence};
-use crate::recovery::sites::ClusterSites;
 use crate::registry::damage_policy;
 use crate::state_dir::StateDir;
 
@@ -101,8 +101,10 @@ async fn survey(
     asks_source: bool,
 ) -> Result<(HeldDamageBacklog, Option<Error>)> {
     let observer = pipeline_builder::observer(route, config);
-    let (Some(threshold), Some(record)) = (observer.settings.brake, probe::inspect(route).await?)
-    else {
+    let (Some(threshold), Some(record)) = (
+        observer.settings.brake,
+        progress_probe::inspect(route).await?,
+    ) else {
         return Ok((HeldDamageBacklog::default(), None));
     };
     // A raw destination learns its tables from the source, which may be lost.
@@ -125,15 +127,15 @@ async fn survey(
             // The head comes first, so that the comparison shows all that lies before it. A source whose stream is
             // broken has none, and can still be compared.
             let (head, tables) = tokio::join!(
-                probe::head(route),
-                probe::in_time(route, observer.source_store.tables())
+                progress_probe::head(route),
+                progress_probe::in_time(route, observer.source_store.tables())
             );
             tables?;
             let found = removals(&observer, &brake);
             let found = if head.is_ok() {
                 found.await?
             } else {
-                probe::in_time(route, found).await?
+                progress_probe::in_time(route, found).await?
             };
             found.iter().for_each(|damage| backlog.note(damage.clone()));
             backlog.removals = Some(found);
@@ -268,7 +270,7 @@ async fn lost_resources(
             &log,
             &*source,
             Some(&Some(before).into()),
-            undo::concerns,
+            resource_undo::concerns,
             |row| {
                 if let (Some(class), Some(ItemImportance::Counted)) =
                     (policy.class(row), policy.weight(row, false))
@@ -284,7 +286,7 @@ async fn lost_resources(
             return Ok(None);
         }
 
-        each_item(&log, &*source, None, undo::concerns, |row| {
+        each_item(&log, &*source, None, resource_undo::concerns, |row| {
             if let Some((_, keys)) = policy.class(row).and_then(|class| counted.get_mut(class))
                 && policy.weight(row, false) != Some(ItemImportance::Void)
             {
@@ -521,7 +523,7 @@ impl DamagedPrimary {
     }
 
     async fn accept(&self) -> Result<()> {
-        let owner = owner::identify(&self.view.sites.state_dir)?;
+        let owner = pipeline_ownership::identify(&self.view.sites.state_dir)?;
         self.view.clone().execute(&self.actions, &owner).await?;
         backup::accept(&self.view.sites.state_dir, self.preview.held.hold.since)
     }

@@ -9,20 +9,20 @@ use driftless_core::endpoint::EndpointSettings;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{BackendItem, ChangeBatch, LaneClaim, OwnerId, UnixMicros};
 use driftless_core::page_reader::each_row;
-use driftless_core::timing::wall_clock;
+use driftless_core::timing_settings::wall_clock;
 use driftless_journal::JournalReader;
 use driftless_journal::relay::blocking;
 use driftless_teleport::rewind_review::{RewindChoices, RewindComparison, RewindReview};
 use tracing::subscriber::{NoSubscriber, with_default};
 
-use crate::backup::read;
+use crate::backup::backup_history;
 use crate::commands::history::show::each_item;
 use crate::config::{Config, PipelineConfig};
 use crate::pipeline::lane_writer::LaneWriter;
 use crate::pipeline::open_pipeline::OpenPipeline;
 use crate::pipeline::replaced_items::ReplicaOnlyItemFinder;
 use crate::pipeline::source_readers::ReadOnlyJournal;
-use crate::pitr::journal::HistoryBound;
+use crate::pitr::journal_inspection::HistoryBound;
 use crate::registry::codec;
 
 /// A journal or a download, with the source in whose encoding it is.
@@ -35,7 +35,7 @@ pub(crate) struct JournalWithEncoding {
 impl JournalWithEncoding {
     pub(crate) fn of_download(download: Arc<DownloadedJournal>) -> Result<Self> {
         Ok(Self {
-            source: read::source(&download.last.origin, None)?,
+            source: backup_history::source(&download.last.origin, None)?,
             log: download.into(),
         })
     }

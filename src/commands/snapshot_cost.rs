@@ -9,7 +9,7 @@ use driftless_core::error::Result;
 use driftless_core::model::{CheckFinding, RowChange, shown};
 use driftless_core::page_reader::{self, PageReader};
 use driftless_core::store::RowStore;
-use driftless_core::timing::wall_clock;
+use driftless_core::timing_settings::wall_clock;
 use driftless_teleport::filter::item_classes::{self, ItemClass};
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
 

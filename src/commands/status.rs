@@ -7,24 +7,26 @@
 
 use driftless_core::error::Result;
 use driftless_core::model::{BrakeHold, Checkpoint, PipelineRecord, TopicPartition, commit_time};
-use driftless_core::timing::wall_clock;
+use driftless_core::timing_settings::wall_clock;
+use driftless_engine::engine_status::PipelinePhase;
 use driftless_engine::preflight;
 use driftless_engine::session_plan::SessionPlan;
-use driftless_engine::status::PipelinePhase;
 use driftless_engine::status_reason::StatusReason;
 use driftless_lifecycle::{LifecycleCommand, Refusal};
 
 use crate::config::{Config, PipelineConfig};
-use crate::owner;
 use crate::pipeline::control_socket::{self, LocalProcessState};
 use crate::pipeline::open_pipeline::OpenPipeline;
-use crate::pipeline::probe::{ObservedPipelineRecord, head, in_time, is_copied_once, next_step};
+use crate::pipeline::pipeline_status::{PipelineState, PipelineStatus, positions, was_consistent};
+use crate::pipeline::progress_probe::{
+    ObservedPipelineRecord, head, in_time, is_copied_once, next_step,
+};
 use crate::pipeline::protection_overview::ProtectionOverview;
-use crate::pipeline::status::{PipelineState, PipelineStatus, positions, was_consistent};
 use crate::pipeline::status_reasons::StatusReasons;
-use crate::pipeline::{ca_pins, hold, pipeline_builder, tamper_alarm};
-use crate::recovery::guard::DestinationWritePermit;
+use crate::pipeline::{brake_hold, ca_pins, pipeline_builder, tamper_alarm};
+use crate::pipeline_ownership;
 use crate::recovery::observe::CommandEvidence;
+use crate::recovery::write_guard::DestinationWritePermit;
 use crate::verdict::{self, PipelineSafeguards, ProtectionVerdict};
 
 pub(crate) async fn of_pipeline(
@@ -59,7 +61,7 @@ pub(crate) async fn of_pipeline(
 
                 let mut view = PipelineStatus { unfit, ..*view };
                 if view.state == PipelineState::Passive
-                    && let Ok(Some(hold)) = in_time(&route, hold::pending(&route)).await
+                    && let Ok(Some(hold)) = in_time(&route, brake_hold::pending(&route)).await
                 {
                     show_hold(&mut view, hold);
                 }
@@ -76,7 +78,7 @@ pub(crate) async fn of_pipeline(
         ObservedPipelineRecord::read(&route),
         head(&route),
         Box::pin(standstill(&route)),
-        hold::pending(&route)
+        brake_hold::pending(&route)
     );
     match (standstill, capture) {
         (Some(mut view), Some(capture)) => {
@@ -135,7 +137,7 @@ pub(crate) async fn of_pipeline(
     );
     if state != PipelineState::Stopped {
         view.state = state;
-        view.host = (state != PipelineState::Passive).then(owner::host);
+        view.host = (state != PipelineState::Passive).then(pipeline_ownership::host);
         view.reasons = of_process
             .into_iter()
             .chain(

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use driftless_core::convert::columns::{ColumnType, ItemColumns, TableColumns};
-use driftless_core::convert::envelope::DebeziumEnvelopeWriter;
+use driftless_core::convert::column_reader::{ColumnType, ItemColumns, TableColumns};
+use driftless_core::convert::debezium_envelope::DebeziumEnvelopeWriter;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{ChangeBatch, ChangeOp, DatasetKind, RowChange, UnixMicros};
 use driftless_core::source::{ChangeObserver, PollingCaptureProfile, Source};
@@ -14,7 +14,7 @@ use driftless_teleport::resource_name;
 use serde_json::Value;
 use serde_json::value::RawValue;
 
-use crate::commands::history::items::{HistoryRowReader, ItemSelector};
+use crate::commands::history::item_selection::{HistoryRowReader, ItemSelector};
 use crate::config::{self, AnyPipeline};
 
 /// An open stream of changes, and how to show them.
@@ -44,7 +44,7 @@ impl TailCommandFeed {
     /// # Errors
     /// Config, for a wrong URI or selector. Those of the source.
     pub(crate) async fn open(src: &str, what: Option<&str>, with_secrets: bool) -> Result<Self> {
-        let pipeline = config::uris::reader_of(src).await?;
+        let pipeline = config::uri_config::reader_of(src).await?;
         let items = HistoryRowReader::of(&*pipeline.src)?;
         let storage = pipeline.src.storage();
         let prefix = storage.iter().find(|(key, _)| *key == "prefix");
@@ -164,7 +164,7 @@ impl TailCommandFeed {
             _ if row.op == ChangeOp::Clear => Ok(Vec::new()),
             _ if name != self.items.name(row, true)? => Ok(vec![name.into()]),
             HistoryRowReader::Cluster(_) => {
-                Ok(vec![driftless_core::convert::columns::text(row.key)])
+                Ok(vec![driftless_core::convert::column_reader::text(row.key)])
             }
             HistoryRowReader::Raw(columns) => columns.key(row.table, row.key),
         }

@@ -4,12 +4,12 @@ use driftless_core::endpoint::EndpointSettings;
 use driftless_core::error::Result;
 use driftless_core::model::DataLayout;
 use driftless_core::yaml::ConfigSection;
-use driftless_core::yaml::section::ConfigScalar;
-use driftless_teleport::filter::item_classes::ItemClass;
-use driftless_teleport::filter::pseudonyms::Pseudonymizer;
-use driftless_teleport::filter::rules::{
+use driftless_core::yaml::config_section::ConfigScalar;
+use driftless_teleport::filter::filter_rules::{
     FilterProfile, FilterRules, RenameRule, ReplaceRule, ValueSubstitution,
 };
+use driftless_teleport::filter::item_classes::ItemClass;
+use driftless_teleport::filter::pseudonyms::Pseudonymizer;
 
 /// Reads the rules of a pipeline's filter. `src` is the pipeline's source.
 pub(super) fn read(section: &ConfigSection<'_>, src: &dyn EndpointSettings) -> Result<FilterRules> {

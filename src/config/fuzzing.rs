@@ -4,12 +4,12 @@ use std::path::Path;
 
 use driftless_core::endpoint::PipelineSide;
 use driftless_core::error::{Error, Result};
-use driftless_core::timing::TimingSettings;
-use driftless_core::yaml::tree::{self, YamlValue};
-use driftless_core::yaml::{ConfigFileContext, ConfigSection, ExpansionEnvironment, write};
+use driftless_core::timing_settings::TimingSettings;
+use driftless_core::yaml::yaml_tree::{self, YamlValue};
+use driftless_core::yaml::{ConfigFileContext, ConfigSection, ExpansionEnvironment, yaml_writer};
 use driftless_teleport::init::{UriEndpoint, side_of};
 
-use super::{Config, ConfigCollector, generated, parse, read_tree, side};
+use super::{Config, ConfigCollector, backend_selection, generated, parse, read_tree};
 use crate::registry::BackendRegistry;
 
 /// An environment in which every file and nearly every variable has this value. Nothing is read from the machine.
@@ -36,8 +36,8 @@ pub fn configuration(input: &[u8]) -> Result<()> {
     let text = utf8(input)?;
     let (file, value) = text.split_once('\0').unwrap_or((text, ""));
 
-    let line = write::line("key", &YamlValue::Text(value.to_owned()));
-    let read = tree::parse("fuzz", &line).expect("a written line must be readable");
+    let line = yaml_writer::line("key", &YamlValue::Text(value.to_owned()));
+    let read = yaml_tree::parse("fuzz", &line).expect("a written line must be readable");
     assert_eq!(read.value.json()["key"], value);
 
     describe(&parse("fuzz", file, &ConstantEnvironment(value))?);
@@ -63,7 +63,7 @@ pub fn uris(input: &[u8]) -> Result<()> {
     let dataset = src.dataset()?.unwrap_or_default();
     if let Ok(keys) = side_of(to, dataset) {
         let section = ConfigSection::new(&context, "", &keys)?;
-        drop(side::read(
+        drop(backend_selection::read(
             &section,
             PipelineSide::Sink,
             &BackendRegistry::default(),
@@ -73,7 +73,7 @@ pub fn uris(input: &[u8]) -> Result<()> {
 
     let dst = UriEndpoint::parse(to)?;
     let name = UriEndpoint::pipeline_name(&src, &dst);
-    let keys = super::uris::pipeline_keys(name, &src, &dst, dataset)?;
+    let keys = super::uri_config::pipeline_keys(name, &src, &dst, dataset)?;
     describe(&read_tree(ConfigCollector::default(), &context, &keys)?);
     Ok(())
 }

@@ -5,24 +5,24 @@
 //! line and the key. It never shows a value, because connection strings contain passwords. `docs/reference/configuration.md`
 //! describes every key.
 
-mod backup;
-mod endpoints;
+mod backend_selection;
+mod backup_config;
 mod filter_rules;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzzing;
 mod memory_budget;
-mod notify;
-mod objects;
-mod pipeline;
+mod notify_config;
+mod object_pipeline_config;
+mod open_endpoints;
+mod pipeline_config;
 mod pipeline_conflicts;
 #[cfg(test)]
 #[cfg(feature = "default")]
 mod schema_tests;
-mod side;
-mod standby;
-mod timing;
+mod standby_config;
+mod timing_overrides;
 pub(crate) mod unreadable_source;
-pub(crate) mod uris;
+pub(crate) mod uri_config;
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -33,30 +33,30 @@ use std::sync::Arc;
 use driftless_core::endpoint::{EndpointSettings, PipelineSide};
 use driftless_core::error::{Error, Result};
 use driftless_core::model::TopicPartition;
-use driftless_core::timing::TimingSettings;
-use driftless_core::yaml::tree::{self, YamlValue};
+use driftless_core::timing_settings::TimingSettings;
+use driftless_core::yaml::yaml_tree::{self, YamlValue};
 use driftless_core::yaml::{
     ConfigFileContext, ConfigSection, ExpansionEnvironment, ProcessEnvironment, variable_expansion,
 };
-use driftless_engine::admission::Overrides;
+use driftless_engine::write_admission::Overrides;
 
 use crate::config::unreadable_source::UnreadableSource;
 use crate::registry::BackendRegistry;
 use crate::state_dir::StateDir;
 
-pub use backup::BackupConfig;
-pub(crate) use backup::{BackupMemberConfig, ObjectPipelineEndpoints};
+pub use backend_selection::DestinationSettingsField;
+pub use backup_config::BackupConfig;
+pub(crate) use backup_config::{BackupMemberConfig, ObjectPipelineEndpoints};
 pub use driftless_backup::BackupKeyring;
-pub use driftless_engine::brake::DeletionThreshold;
+pub use driftless_engine::damage_brake::DeletionThreshold;
+pub use driftless_teleport::filter::filter_rules::FilterRules;
 pub use driftless_teleport::filter::item_classes::ItemClass;
-pub use driftless_teleport::filter::rules::FilterRules;
-pub use notify::NotifyConfig;
-pub use objects::ObjectPipelineConfig;
-pub use pipeline::{
+pub use notify_config::NotifyConfig;
+pub use object_pipeline_config::ObjectPipelineConfig;
+pub use pipeline_config::{
     AnyPipeline, JournalConfig, JournalEnablement, LaneCount, PipelineConfig, SnapshotConfig,
 };
-pub use side::DestinationSettingsField;
-pub use standby::StandbyConfig;
+pub use standby_config::StandbyConfig;
 
 /// The pipelines of one process, and what they have in common.
 #[derive(Clone, Debug)]
@@ -96,7 +96,10 @@ impl Config {
     /// Returns a configuration of these pipelines, with the defaults of a file. [`crate::Replicator::new`] checks it.
     pub fn new(pipelines: impl IntoIterator<Item = PipelineConfig>) -> Self {
         Self {
-            pipelines: pipelines.into_iter().flat_map(pipeline::sliced).collect(),
+            pipelines: pipelines
+                .into_iter()
+                .flat_map(pipeline_config::sliced)
+                .collect(),
             backup_pipelines: Vec::new(),
             object_pipelines: Vec::new(),
             state_dir: "driftless-state".into(),
@@ -500,7 +503,7 @@ fn parse_into(
     text: &str,
     environment: &dyn ExpansionEnvironment,
 ) -> Result<Config> {
-    let timing = timing::read(environment)?;
+    let timing = timing_overrides::read(environment)?;
     read(
         collector,
         &ConfigFileContext {
@@ -536,7 +539,7 @@ fn generated(file: &str, timing: TimingSettings) -> ConfigFileContext<'_> {
 /// Returns the configuration of a command that has no file.
 pub(crate) fn empty() -> Result<Config> {
     Ok(Config {
-        timing: timing::read(&ProcessEnvironment)?,
+        timing: timing_overrides::read(&ProcessEnvironment)?,
         ..Config::new([])
     })
 }
@@ -563,11 +566,11 @@ pub(crate) fn destination(
 
 /// Reads the `dst` in keys that driftless has made from an option.
 pub(crate) fn generated_destination(
-    keys: &tree::YamlNode,
+    keys: &yaml_tree::YamlNode,
     timing: TimingSettings,
 ) -> Result<Arc<dyn EndpointSettings>> {
     let context = generated("the destination of `--to`", timing);
-    side::read(
+    backend_selection::read(
         &ConfigSection::new(&context, "", keys)?,
         PipelineSide::Sink,
         &BackendRegistry::default(),
@@ -588,13 +591,13 @@ pub(crate) fn aimed(
 }
 
 fn read(collector: ConfigCollector, context: &ConfigFileContext<'_>, text: &str) -> Result<Config> {
-    read_tree(collector, context, &tree::parse(context.file, text)?)
+    read_tree(collector, context, &yaml_tree::parse(context.file, text)?)
 }
 
 fn read_tree(
     mut collector: ConfigCollector,
     context: &ConfigFileContext<'_>,
-    tree: &tree::YamlNode,
+    tree: &yaml_tree::YamlNode,
 ) -> Result<Config> {
     let ConfigFileContext { file, timing, .. } = *context;
     let top = ConfigSection::new(context, "", tree)?;
@@ -604,12 +607,12 @@ fn read_tree(
         None => collector.add(&top)?,
         Some(list) => read_pipeline_list(&top, list, &mut collector)?,
     }
-    let standby = standby::read(&top)?;
-    let notify = notify::read(&top)?;
+    let standby = standby_config::read(&top)?;
+    let notify = notify_config::read(&top)?;
     top.finish()?;
     let usual = Config::new(collector.pipelines);
     let mut object_pipelines = collector.object_pipelines;
-    objects::check_announced_by(file, &object_pipelines, &usual.pipelines)?;
+    object_pipeline_config::check_announced_by(file, &object_pipelines, &usual.pipelines)?;
     let memory = collector.memory.unwrap_or(usual.memory);
     let share = MAX_OBJECT_MEMORY.min(
         memory
@@ -635,7 +638,11 @@ fn read_tree(
     config
         .check()
         .and_then(|()| {
-            backup::enroll_members(&mut config, collector.member_objects, &collector.declined)
+            backup_config::enroll_members(
+                &mut config,
+                collector.member_objects,
+                &collector.declined,
+            )
         })
         .and_then(|()| config.fit_memory(collector.memory))
         .map_err(|error| error.during(format!("read {file}")))?;
@@ -644,7 +651,7 @@ fn read_tree(
 
 fn read_pipeline_list(
     top: &ConfigSection<'_>,
-    list: &tree::YamlNode,
+    list: &yaml_tree::YamlNode,
     collector: &mut ConfigCollector,
 ) -> Result<()> {
     let YamlValue::List(nodes) = &list.value else {
@@ -698,8 +705,8 @@ struct ConfigCollector {
 
 impl ConfigCollector {
     fn add(&mut self, section: &ConfigSection<'_>) -> Result<()> {
-        let is_declined = backup::is_declined(section);
-        match objects::has_object_side(section)? {
+        let is_declined = backup_config::is_declined(section);
+        match object_pipeline_config::has_object_side(section)? {
             true if section.has("backup") && !is_declined => {
                 return Err(section.wrong(
                     "backup",
@@ -708,9 +715,9 @@ impl ConfigCollector {
             }
             true if !section.has("dst") && !is_declined => self
                 .member_objects
-                .push(objects::read_without_destination(section)?),
+                .push(object_pipeline_config::read_without_destination(section)?),
             true => {
-                let pipeline = objects::read(section)?;
+                let pipeline = object_pipeline_config::read(section)?;
                 let ObjectPipelineConfig { name, src, dst, .. } = pipeline.clone();
                 self.member_objects
                     .extend((!is_declined).then_some(ObjectPipelineEndpoints {
@@ -721,7 +728,8 @@ impl ConfigCollector {
                 self.object_pipelines.push(pipeline);
             }
             false => {
-                let pipeline = pipeline::read(section, &self.registry, self.may_lack_source)?;
+                let pipeline =
+                    pipeline_config::read(section, &self.registry, self.may_lack_source)?;
                 self.declined
                     .extend(is_declined.then(|| pipeline.name.clone()));
                 match pipeline.dst.clone() {

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use driftless_core::error::{Error, Result};
 
-use crate::config::pipeline::{AnyPipeline, PipelineConfig};
+use crate::config::pipeline_config::{AnyPipeline, PipelineConfig};
 
 /// Sets `shares` in each pipeline: the names of all pipelines with the same source.
 pub(super) fn fill_shares(pipelines: &mut [PipelineConfig], all: &[PipelineConfig]) {

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use driftless_core::yaml::section::ExpectedConfigType;
+use driftless_core::yaml::config_section::ExpectedConfigType;
 use serde_json::{Value, json};
 
 use super::*;

@@ -11,12 +11,12 @@ use std::collections::BTreeSet;
 use std::fs::{File, TryLockError};
 
 use driftless_core::error::{Error, Result};
-use driftless_core::telemetry::waits::waiting;
-use driftless_core::timing::PeerTimeouts;
+use driftless_core::telemetry::wait_registry::waiting;
+use driftless_core::timing_settings::PeerTimeouts;
 
 use crate::config::Config;
-use crate::owner::{self, PipelineOwnership, poll_lock};
 use crate::pipeline::source_readers;
+use crate::pipeline_ownership::{self, PipelineOwnership, poll_lock};
 use crate::state_dir::{StateDir, unusable};
 
 const COMMAND: &str = "command";
@@ -107,7 +107,7 @@ pub(super) fn is_held(folder: &StateDir) -> bool {
 /// # Errors
 /// Transient, if that does not happen.
 pub(crate) async fn own(folder: &StateDir, limits: &PeerTimeouts) -> Result<PipelineOwnership> {
-    let acquired = poll_lock(limits.progress, || owner::acquire(folder));
+    let acquired = poll_lock(limits.progress, || pipeline_ownership::acquire(folder));
     waiting(MAKE_WAY, acquired)
         .await?
         .ok_or_else(|| stuck(folder))

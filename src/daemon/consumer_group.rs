@@ -8,8 +8,8 @@ use std::time::Duration;
 use driftless_core::endpoint::TopicReader;
 use driftless_core::error::{ErrorKind, Result};
 use driftless_core::model::PartitionAssignment;
-use driftless_engine::gauges;
-use driftless_engine::status::PipelinePhase;
+use driftless_engine::engine_status::PipelinePhase;
+use driftless_engine::pipeline_gauges;
 use driftless_engine::status_reason::StatusReason;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -133,6 +133,6 @@ impl<'a> ConsumerGroupMember<'a> {
         self.status.show(phase, Some(reason));
 
         let status = self.status.get();
-        gauges::status(&gauges::PipelineGauges::new(&status.name), &status);
+        pipeline_gauges::status(&pipeline_gauges::PipelineGauges::new(&status.name), &status);
     }
 }

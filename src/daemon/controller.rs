@@ -11,8 +11,8 @@ use std::time::Duration;
 use driftless_core::backoff;
 use driftless_core::error::{Error, ErrorKind, Result};
 use driftless_core::model::TopicPartition;
-use driftless_engine::gauges;
-use driftless_engine::status::{LoginProbeStatus, PipelinePhase};
+use driftless_engine::engine_status::{LoginProbeStatus, PipelinePhase};
+use driftless_engine::pipeline_gauges;
 use driftless_engine::status_reason::StatusReason;
 use driftless_lifecycle::{
     ConfiguredSite, LifecycleCommand, Refusal, ReplicationDirection, SiteRecordReading, TimelineId,
@@ -24,15 +24,15 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use crate::config::{Config, PipelineConfig};
-use crate::daemon::pipelines::{OpenedPipelines, PipelineRoster, PipelineRosterEntry};
+use crate::daemon::pipeline_runner::{OpenedPipelines, PipelineRoster, PipelineRosterEntry};
 use crate::daemon::verdict_monitor::ProtectionMonitor;
-use crate::daemon::{command_lock, lone_primary};
+use crate::daemon::{command_lock, primary_without_replica};
 use crate::pipeline::live_status::LiveStatus;
 use crate::pipeline::pipeline_builder::StopSignals;
-use crate::recovery::direction::{self, ClusterDirections};
+use crate::recovery::cluster_sites::ClusterSites;
 use crate::recovery::execute::PromotionReceipts;
 use crate::recovery::observe::{ClusterView, CommandEvidence};
-use crate::recovery::sites::ClusterSites;
+use crate::recovery::replication_direction::{self, ClusterDirections};
 
 /// How often to look for a command of this machine, and for a pipeline that has failed.
 const POLL: Duration = Duration::from_millis(100);
@@ -211,7 +211,7 @@ impl DaemonController {
             self.assigned(plan)
                 .filter(|(_, one)| matches!(one.duty, ControllerDuty::Protect(_)))
                 .map(|(sites, one)| {
-                    Box::pin(lone_primary::protect(
+                    Box::pin(primary_without_replica::protect(
                         &self.written,
                         sites,
                         one.direction,
@@ -275,7 +275,7 @@ impl DaemonController {
             .map(|(sites, one)| (sites.name().to_owned(), one.direction))
             .collect();
 
-        let mut config = direction::apply(&self.written, &directions)?;
+        let mut config = replication_direction::apply(&self.written, &directions)?;
         let mut resting = Vec::new();
         for pipeline in config
             .pipelines
@@ -343,7 +343,7 @@ impl DaemonController {
             {
                 status.reset();
                 status.show(PipelinePhase::Passive, None);
-                gauges::status(&gauges::PipelineGauges::new(name), &status.get());
+                pipeline_gauges::status(&pipeline_gauges::PipelineGauges::new(name), &status.get());
             }
         }
         self.roster.send_replace(roster);
@@ -572,7 +572,7 @@ impl DaemonController {
             Some(TransitionAction::ReplicateTo(ConfiguredSite::Dst)) => (ConfiguredSite::Src, None),
             Some(TransitionAction::ReplicateTo(ConfiguredSite::Src)) => (
                 ConfiguredSite::Dst,
-                direction::refuse_one_way_cluster(&self.written, &name).err(),
+                replication_direction::refuse_one_way_cluster(&self.written, &name).err(),
             ),
             Some(TransitionAction::Protect(primary)) => {
                 (*primary, Some(why_no_replica(view, primary.other())))
@@ -670,5 +670,5 @@ fn show(duty: &ControllerDuty, status: &LiveStatus) {
     }
 
     let status = status.get();
-    gauges::status(&gauges::PipelineGauges::new(&status.name), &status);
+    pipeline_gauges::status(&pipeline_gauges::PipelineGauges::new(&status.name), &status);
 }

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use driftless_core::error::Result;
 use driftless_core::model::time;
 use driftless_core::telemetry::{names, timestamp_seconds};
-use driftless_core::timing::wall_clock;
+use driftless_core::timing_settings::wall_clock;
 use driftless_lifecycle::TimelineId;
 use driftless_teleport::cluster_summary::{read_authorities, read_vitals};
 use driftless_teleport::vital_items::VitalItemSet;
@@ -19,7 +19,7 @@ use metrics::gauge;
 use crate::config::Config;
 use crate::pipeline::live_status::LiveStatus;
 use crate::pipeline::open_pipeline::OpenPipeline;
-use crate::pipeline::{probe, tamper_alarm, verify};
+use crate::pipeline::{progress_probe, tamper_alarm, verify};
 
 /// Watches the replica of `route`, if its pipeline asks for that.
 pub(crate) async fn watch(
@@ -67,7 +67,7 @@ pub(crate) async fn watch(
         let before = status.get();
         let compared = async {
             // A comparison would wait for a silent source forever.
-            probe::in_time(route, route.source.inspector.identity()).await?;
+            progress_probe::in_time(route, route.source.inspector.identity()).await?;
             let verified = Box::pin(verify::verify(config, &route.pipeline, false, 0)).await?;
             tamper_alarm::note_comparison(route, &verified)
                 .await
@@ -120,12 +120,13 @@ enum DriftSuspicion {
 /// Reads the replica's authorities. Asks the source only if they are not the `known` ones.
 async fn look(route: &OpenPipeline, known: &mut Option<VitalItemSet>) -> Result<DriftSuspicion> {
     let replica =
-        probe::in_time(route, read_vitals(&*route.sink.store, &*route.codecs()?[1])).await?;
+        progress_probe::in_time(route, read_vitals(&*route.sink.store, &*route.codecs()?[1]))
+            .await?;
     // A partition of a topic sees only its own share of the authorities.
     let may_differ = known.as_ref() != Some(&replica) || route.source.topic.is_some();
     if route.pipeline.is_standby()
         && may_differ
-        && let Ok(cluster) = probe::in_time(
+        && let Ok(cluster) = progress_probe::in_time(
             route,
             read_authorities(&*route.whole_sink, &*route.codecs()?[1]),
         )
@@ -139,7 +140,7 @@ async fn look(route: &OpenPipeline, known: &mut Option<VitalItemSet>) -> Result<
     }
     Ok(
         match (
-            probe::in_time(
+            progress_probe::in_time(
                 route,
                 read_vitals(&*route.source.store, &*route.codecs()?[0]),
             )

@@ -19,11 +19,11 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use crate::config::Config;
-use crate::daemon::pipelines::PipelineRoster;
-use crate::notify::debounce::VerdictDebouncer;
+use crate::daemon::pipeline_runner::PipelineRoster;
+use crate::notify::verdict_debounce::VerdictDebouncer;
 use crate::notify::{WebhookNotifier, WebhookPayload};
 use crate::pipeline::control_socket::{self, ControlRequest, ControlSocketServer};
-use crate::pipeline::status::{PipelineState, PipelineStatus};
+use crate::pipeline::pipeline_status::{PipelineState, PipelineStatus};
 use crate::state_dir::StateDir;
 use crate::verdict::{self, PipelineSafeguards, ProtectionLevel, ProtectionVerdict};
 

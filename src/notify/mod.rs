@@ -3,14 +3,14 @@
 //! The webhook's JSON has the field `text`, which is all that Slack's incoming webhooks read
 //! (<https://docs.slack.dev/messaging/sending-messages-using-incoming-webhooks>). No error names an address.
 
-pub(crate) mod debounce;
+pub(crate) mod verdict_debounce;
 
 use std::time::Duration;
 
 use driftless_core::backoff;
 use driftless_core::error::{Error, ErrorKind, RemedyCommand, Result, root_cause};
 use driftless_core::telemetry::names;
-use driftless_core::timing::TimingSettings;
+use driftless_core::timing_settings::TimingSettings;
 use driftless_core::yaml::SecretString;
 use jiff::Timestamp;
 use metrics::counter;
@@ -23,7 +23,7 @@ use tokio::sync::OnceCell;
 use crate::config::{Config, NotifyConfig};
 use crate::pipeline::protection_overview::{self, ProtectionOverview};
 use crate::verdict::ProtectionVerdict;
-use crate::{PromotionReceipt, owner};
+use crate::{PromotionReceipt, pipeline_ownership};
 
 /// LIMIT: the longest pause between two attempts to reach the webhook.
 const LONGEST_PAUSE: Duration = Duration::from_secs(30);
@@ -46,7 +46,7 @@ impl WebhookPayload {
     /// Blocks on the disk, for the cluster's name.
     fn new(config: &Config, event: &'static str, time: Timestamp, lines: &[String]) -> Self {
         let cluster = cluster_name(config);
-        let host = owner::host();
+        let host = pipeline_ownership::host();
         let text = format!(
             "{cluster}: {}\n(driftless on {host}, {time:.0})",
             lines.join("\n")

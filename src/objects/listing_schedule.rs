@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use driftless_objects::layout::ObjectLayout;
+use driftless_objects::object_layout::ObjectLayout;
 
 /// The time between two listings for each object. So listings cost the same for most buckets: about $3 a month in S3.
 const PER_OBJECT: Duration = Duration::from_millis(10);

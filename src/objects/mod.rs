@@ -1,27 +1,27 @@
 //! What the commands do with a pipeline that copies objects.
 //!
-//! `run.rs` keeps the copy up to date. `listing_schedule.rs` decides when to list the objects. `announcements.rs` queues the
-//! recordings that audit events have announced. `check.rs` has `check`, and `one_shot.rs` has the other one-off commands.
+//! `continuous_sync.rs` keeps the copy up to date. `listing_schedule.rs` decides when to list the objects. `announced_recordings.rs` queues the
+//! recordings that audit events have announced. `preflight_checks.rs` has `check`, and `one_shot_commands.rs` has the other one-off commands.
 
-pub(crate) mod announcements;
-pub(crate) mod check;
+pub(crate) mod announced_recordings;
+pub(crate) mod continuous_sync;
 mod listing_schedule;
-pub(crate) mod one_shot;
-pub(crate) mod run;
+pub(crate) mod one_shot_commands;
+pub(crate) mod preflight_checks;
 
 use std::sync::Arc;
 
 use driftless_core::error::{Error, Result};
 use driftless_core::model::UnixMicros;
 use driftless_core::telemetry::names;
-use driftless_core::timing::TimingSettings;
-use driftless_engine::status::ScanProgress;
+use driftless_core::timing_settings::TimingSettings;
+use driftless_engine::engine_status::ScanProgress;
 use driftless_objects as objects;
-use driftless_objects::layout::ObjectLayout;
-use driftless_objects::object_verdict::ObjectSyncMode;
+use driftless_objects::object_layout::ObjectLayout;
+use driftless_objects::object_sync_verdict::ObjectSyncMode;
+use driftless_objects::object_transfer::{ObjectCopier, TransferBudget};
 use driftless_objects::store::{ListedObject, ObjectSkipReason};
 use driftless_objects::sync_pass::{ObjectSyncCounts, pass};
-use driftless_objects::transfer::{ObjectCopier, TransferBudget};
 use futures_util::TryStreamExt as _;
 use metrics::counter;
 
@@ -100,7 +100,7 @@ impl OpenObjectPipeline {
     /// Checks that the source exists, and creates the destination. Discards local state that was saved for another
     /// source or destination. The caller must own the pipeline.
     async fn connect(&self) -> Result<()> {
-        check::refuse_sides(self).await?;
+        preflight_checks::refuse_sides(self).await?;
         self.copier.sink.make().await?;
         self.copier.sink.protect_like(&*self.copier.source).await?;
         if !self.has_same_sides() {

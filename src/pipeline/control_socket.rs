@@ -23,7 +23,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::pipeline::http_server::serve;
 use crate::pipeline::live_status::LiveStatus;
-use crate::pipeline::status::PipelineStatus;
+use crate::pipeline::pipeline_status::PipelineStatus;
 use crate::state_dir::{StateDir, unusable};
 
 const SOCKET: &str = "control.sock";

@@ -11,8 +11,8 @@ use driftless_core::model::{
     RowChange,
 };
 use driftless_core::sink::{CommitLimits, Sink, SinkWriter};
-use driftless_core::timing::wall_clock;
-use driftless_engine::retry;
+use driftless_core::timing_settings::wall_clock;
+use driftless_engine::retry_policy;
 
 /// LIMIT: attempts of one commit, and the longest pause between them. They add up to about a minute.
 const ATTEMPTS: u32 = 18;
@@ -91,7 +91,7 @@ impl LaneWriter {
         for attempt in 1..ATTEMPTS {
             match self.writer.commit(Arc::clone(&commit)).await {
                 Err(error) if error.kind().is_transient() => {
-                    tokio::time::sleep(retry::pause(attempt, LONGEST_PAUSE)).await
+                    tokio::time::sleep(retry_policy::pause(attempt, LONGEST_PAUSE)).await
                 }
                 committed => return committed,
             }

@@ -5,11 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use driftless_core::model::{Checkpoint, UnixMicros};
-use driftless_engine::status::{EngineStatus, EngineStatusHandle, PipelinePhase, ScanProgress};
+use driftless_engine::engine_status::{
+    EngineStatus, EngineStatusHandle, PipelinePhase, ScanProgress,
+};
 use driftless_engine::status_reason::StatusReason;
 use parking_lot::Mutex;
 
-use super::status::PipelineStatus;
+use super::pipeline_status::PipelineStatus;
 
 /// The status of a pipeline, which other tasks can read. All clones share one status.
 #[derive(Clone, Debug)]

@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use driftless_core::append_only::AppendOnlyPolicy;
+use driftless_core::append_only_policy::AppendOnlyPolicy;
 use driftless_core::convert::{ItemCodec, RowConverter};
 use driftless_core::endpoint::{EndpointSettings, SinkEndpoint, SourceEndpoint, are_mirrored};
 use driftless_core::error::{Error, ErrorKind, Result};
@@ -13,26 +13,26 @@ use driftless_core::model::{
     ChangeBatch, ChangeEdit, DataLayout, EventRetention, PipelineId, PipelineRecord,
     StoredPipelineSettings, TopicPartition, UnixMicros, UnverifiedData,
 };
+use driftless_core::row_transform::RowTransform;
 use driftless_core::source::Source;
 use driftless_core::store::RowStore;
-use driftless_core::timing::TimingSettings;
-use driftless_core::transform::RowTransform;
+use driftless_core::timing_settings::TimingSettings;
 use driftless_engine::replication_mode::ReplicationMode;
 use driftless_lifecycle::TimelineId;
-use driftless_teleport::audit::conversion::AuditEventConverter;
-use driftless_teleport::audit::retention::{AuditLogEndpoint, AuditRetention};
-use driftless_teleport::filter::rules::FilterProfile;
+use driftless_teleport::audit::audit_retention::{AuditLogEndpoint, AuditRetention};
+use driftless_teleport::audit::event_conversion::AuditEventConverter;
+use driftless_teleport::filter::filter_rules::FilterProfile;
 use driftless_teleport::live_cluster_guard::{ClusterStore, GuardedStore, RunningClusterDetector};
-use driftless_teleport::test_cluster::TestClusterCheck;
+use driftless_teleport::test_cluster_check::TestClusterCheck;
 use driftless_teleport::{audit, filter};
 
 use crate::config::SnapshotConfig;
 use crate::config::unreadable_source::{UNKNOWN, UnreadableSource};
 use crate::config::{Config, JournalEnablement, LaneCount, PipelineConfig};
-use crate::recovery::guard::{
+use crate::recovery::cluster_sites::ClusterSites;
+use crate::recovery::write_guard::{
     DestinationGuard, DestinationWritePermit, PrimaryOnlySource, ReplicaEnrollment,
 };
-use crate::recovery::sites::ClusterSites;
 use crate::registry::{codec, converter, events};
 use crate::state_dir::StateDir;
 
@@ -73,7 +73,7 @@ pub(crate) struct OpenPipeline {
     pub local: StateDir,
 
     /// Announces uploaded recordings, and converts events. Set only for an audit pipeline.
-    audit: Option<Arc<audit::source::AuditSourceTransform>>,
+    audit: Option<Arc<audit::source_transform::AuditSourceTransform>>,
     /// The periods, and the limits for an answer.
     pub timing: TimingSettings,
     /// The pipeline's share of `memory`, in bytes.
@@ -293,7 +293,7 @@ impl OpenPipeline {
             .map(|conversion| conversion.sink.table())
         {
             self.sink.transform(
-                &(Arc::new(audit::sink::AuditEventLookup(Arc::clone(table)))
+                &(Arc::new(audit::sink_transform::AuditEventLookup(Arc::clone(table)))
                     as Arc<dyn RowTransform>),
             );
         }
@@ -311,8 +311,10 @@ impl OpenPipeline {
             can_overwrite: dst.expires_events(),
         }));
 
-        let transform =
-            audit::source::AuditSourceTransform::new(events(&*self.pipeline.src)?, conversion);
+        let transform = audit::source_transform::AuditSourceTransform::new(
+            events(&*self.pipeline.src)?,
+            conversion,
+        );
         self.source
             .transform(&(Arc::clone(&transform) as Arc<dyn RowTransform>));
         self.audit = Some(transform);

@@ -6,20 +6,20 @@ use std::time::Duration;
 use driftless_core::damage_policy::RawDamagePolicy;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::OwnerId;
-use driftless_engine::admission::Overrides;
 use driftless_engine::clock::RealClock;
-use driftless_engine::lane::executor::ThreadLaneExecutor;
+use driftless_engine::engine_status::{EngineStatusHandle, PipelinePhase};
+use driftless_engine::lane::lane_executor::ThreadLaneExecutor;
 use driftless_engine::pipeline::{EnginePipeline, EngineSettings, ReplacedRowLog};
-use driftless_engine::status::{EngineStatusHandle, PipelinePhase};
 use driftless_engine::status_reason::StatusReason;
+use driftless_engine::write_admission::Overrides;
 use driftless_teleport::damage_policy::ClusterDamagePolicy;
 use tokio_util::sync::CancellationToken;
 
 use crate::config::{Config, SnapshotConfig};
-use crate::owner::{self, PipelineOwnership};
 use crate::pipeline::live_status::LiveStatus;
 use crate::pipeline::open_pipeline::OpenPipeline;
 use crate::pipeline::replaced_items::{ItemSaveTrigger, ReplacedItemsFile};
+use crate::pipeline_ownership::{self, PipelineOwnership};
 use crate::state_dir::StateDir;
 
 /// Pause between two attempts to take a lock that another process holds.
@@ -116,7 +116,7 @@ pub(crate) fn pipeline(
 
 /// Builds a pipeline whose checks a command runs, without ever starting it.
 pub(crate) fn observer(route: &OpenPipeline, config: &Config) -> EnginePipeline {
-    let owner = owner::peek(&route.local).unwrap_or_else(|| OwnerId("check".into()));
+    let owner = pipeline_ownership::peek(&route.local).unwrap_or_else(|| OwnerId("check".into()));
     pipeline(
         route,
         config,
@@ -154,7 +154,7 @@ pub(crate) async fn own(
 ) -> Result<PipelineOwnership> {
     let mut waits = false;
     loop {
-        if let Some(ownership) = owner::acquire(local)? {
+        if let Some(ownership) = pipeline_ownership::acquire(local)? {
             if waits {
                 status.show(PipelinePhase::Starting, None);
             }

@@ -9,8 +9,8 @@ use driftless_core::model::{
 };
 use driftless_journal::{JournalReadOutcome, JournalReader};
 use driftless_teleport::cluster_summary::ClusterSummary;
+use driftless_teleport::filter::filter_rules::NEVER;
 use driftless_teleport::filter::item_classes::{self, ItemClass};
-use driftless_teleport::filter::rules::NEVER;
 
 use crate::config::{AnyPipeline, Config, DestinationSettingsField, PipelineConfig};
 use crate::pipeline::source_readers::ReadOnlyJournal;

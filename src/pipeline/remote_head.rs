@@ -7,7 +7,7 @@ use std::time::Duration;
 use driftless_core::error::{Error, ErrorKind, Result};
 use driftless_core::model::{Checkpoint, Position};
 use driftless_core::source::Source;
-use driftless_core::telemetry::waits::waiting;
+use driftless_core::telemetry::wait_registry::waiting;
 use serde_json::Value;
 use tokio::time::sleep;
 

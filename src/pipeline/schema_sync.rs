@@ -6,8 +6,8 @@ use driftless_core::endpoint::{DatabaseAdmin, SchemaSyncScope};
 use driftless_core::error::CommandObjection;
 use driftless_core::error::{ErrorKind, Result};
 use driftless_core::model::{CheckFinding, FindingSeverity};
-use driftless_core::timing::wall_clock;
-use driftless_engine::status::EngineStatus;
+use driftless_core::timing_settings::wall_clock;
+use driftless_engine::engine_status::EngineStatus;
 
 use crate::pipeline::live_status::LiveStatus;
 use crate::pipeline::open_pipeline::OpenPipeline;

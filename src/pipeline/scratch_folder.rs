@@ -10,7 +10,7 @@ use driftless_core::endpoint::EndpointSettings;
 use driftless_core::error::{Error, Result};
 use parking_lot::Mutex;
 
-use crate::owner::{self, PipelineOwnership};
+use crate::pipeline_ownership::{self, PipelineOwnership};
 use crate::state_dir::StateDir;
 
 /// The scratch folders of this process.
@@ -46,7 +46,7 @@ impl ScratchFolder {
     /// while another process uses it.
     pub(crate) fn new(pipeline: &StateDir, name: &str) -> Result<Option<Self>> {
         let local = StateDir::new(pipeline.dir(), name);
-        let Some(_lock) = owner::acquire(&local)? else {
+        let Some(_lock) = pipeline_ownership::acquire(&local)? else {
             return Ok(None);
         };
         let failed = |error| {
@@ -66,7 +66,7 @@ impl ScratchFolder {
         /// LIMIT: how long that removal may take.
         const PATIENCE: Duration = Duration::from_secs(3);
 
-        owner::poll_lock(PATIENCE, || Self::new(pipeline, name)).await
+        pipeline_ownership::poll_lock(PATIENCE, || Self::new(pipeline, name)).await
     }
 
     /// Returns the settings of the backend in the folder.

@@ -3,13 +3,13 @@
 use driftless_core::error::Result;
 use driftless_core::model::PipelineRecord;
 use driftless_core::page_reader::any_row;
-use driftless_engine::admission::WriteRefusal;
 use driftless_engine::preflight;
+use driftless_engine::write_admission::WriteRefusal;
 use serde::{Deserialize, Serialize};
 
 use crate::config::Config;
 use crate::pipeline::open_pipeline::OpenPipeline;
-use crate::pipeline::{pipeline_builder, probe};
+use crate::pipeline::{pipeline_builder, progress_probe};
 
 /// What `promote` has found at the source. Only a healthy source is used.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -53,7 +53,12 @@ pub(crate) async fn harm(
     config: &Config,
     route: &OpenPipeline,
 ) -> Result<Option<(SourceHealth, Option<String>)>> {
-    harm_since(config, route, probe::inspect(route).await?.as_ref()).await
+    harm_since(
+        config,
+        route,
+        progress_probe::inspect(route).await?.as_ref(),
+    )
+    .await
 }
 
 /// The same for a replica with this `record`.

@@ -15,7 +15,7 @@ use driftless_core::error::{Error, Result};
 use driftless_core::model::{
     ChangeBatch, CheckFinding, Checkpoint, DataLayout, FindingSeverity, UnixMicros,
 };
-use driftless_core::timing::wall_clock;
+use driftless_core::timing_settings::wall_clock;
 use driftless_journal::JournalItemReader;
 use driftless_journal::QuietStretch;
 use driftless_journal::relay::{
@@ -24,8 +24,8 @@ use driftless_journal::relay::{
 };
 use driftless_journal::{
     EvictionPolicy, JournalDamageAction, JournalDisk, JournalEncryptionKey, JournalKeyring,
-    JournalOptions, JournalReadOutcome, JournalReader, JournalRetention, LocalJournalDisk, check,
-    pitr,
+    JournalOptions, JournalReadOutcome, JournalReader, JournalRetention, LocalJournalDisk, pitr,
+    preflight_checks,
 };
 use driftless_lifecycle::TimelineId;
 use driftless_teleport::filter::item_classes;
@@ -474,13 +474,13 @@ pub(crate) fn findings(
             )];
         }
     };
-    let expected = check::JournalCheckInput {
+    let expected = preflight_checks::JournalCheckInput {
         max_bytes: pipeline.journal.max_bytes,
         snapshot_every: pipeline.journal.snapshot_every.map(micros),
         now: wall_clock(),
     };
     let folder = folder(config, pipeline);
-    let mut found = check::check(&folder, &keys, expected);
+    let mut found = preflight_checks::check(&folder, &keys, expected);
     if pipeline.src.layout() == DataLayout::Cluster && pipeline.journal.key.is_none() {
         let advice = "in `journal`, set `key` to `openssl rand -hex 32`, and `old_keys: [none]` until \
          `retain` has passed";

@@ -3,19 +3,19 @@
 
 use std::convert::Infallible;
 
-use driftless_core::append_only::{AuditLogComparison, TamperAlarm};
+use driftless_core::append_only_policy::{AuditLogComparison, TamperAlarm};
 use driftless_core::control_record::{ControlRecord, ControlRecordStore};
 use driftless_core::error::Result;
 use driftless_core::telemetry::names;
-use driftless_core::timing::wall_clock;
-use driftless_engine::diff::missing_events;
-use driftless_engine::gauges;
+use driftless_core::timing_settings::wall_clock;
+use driftless_engine::diff::replica_only_events;
+use driftless_engine::pipeline_gauges;
 use metrics::gauge;
 
 use crate::config::{Config, SnapshotConfig};
+use crate::pipeline::command_reports::VerifyReport;
 use crate::pipeline::live_status::LiveStatus;
 use crate::pipeline::open_pipeline::OpenPipeline;
-use crate::pipeline::reports::VerifyReport;
 
 fn control(route: &OpenPipeline) -> Option<&dyn ControlRecordStore> {
     route
@@ -45,7 +45,7 @@ pub(crate) async fn watch(route: &OpenPipeline, status: &LiveStatus) -> Infallib
     loop {
         let before = status.get();
         // The pipeline reports a replica that does not answer.
-        if let Ok(recorded) = crate::pipeline::probe::in_time(route, read(route)).await {
+        if let Ok(recorded) = crate::pipeline::progress_probe::in_time(route, read(route)).await {
             status.engine().note_recorded_alarm(&before, recorded);
         }
 
@@ -67,7 +67,7 @@ pub(crate) async fn note_comparison(route: &OpenPipeline, verified: &VerifyRepor
     };
     if verified.kept_removed > 0 {
         // Those may only have expired.
-        found.missing = Box::pin(missing_events::count(
+        found.missing = Box::pin(replica_only_events::count(
             &**log,
             &*route.source.store,
             &*route.sink.store,
@@ -102,7 +102,7 @@ pub(crate) async fn note_comparison(route: &OpenPipeline, verified: &VerifyRepor
         Ok(Some(*alarm))
     });
     if let Some(alarm) = raised.await? {
-        gauges::tampered(name, alarm);
+        pipeline_gauges::tampered(name, alarm);
     }
     Ok(())
 }

@@ -7,24 +7,24 @@ use driftless_core::error::{Error, Result};
 use driftless_core::model::{self, UnverifiedData, time};
 use driftless_core::page_reader::any_row;
 use driftless_core::source::{CompletenessEvidence, PollingCaptureProfile};
-use driftless_core::telemetry::waits::waiting;
-use driftless_core::timing::wall_clock;
-use driftless_engine::admission::{WriteRefusal, admit};
+use driftless_core::telemetry::wait_registry::waiting;
+use driftless_core::timing_settings::wall_clock;
 use driftless_engine::clock::RealClock;
-use driftless_engine::diff::compare::RowDifference;
-use driftless_engine::diff::verify;
+use driftless_engine::diff::row_comparison::RowDifference;
+use driftless_engine::diff::store_verification;
 use driftless_engine::session_plan;
+use driftless_engine::write_admission::{WriteRefusal, admit};
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
 use crate::config::{Config, PipelineConfig};
-use crate::owner;
+use crate::pipeline::command_reports::VerifyReport;
 use crate::pipeline::control_socket::{self, ControlRequest, LocalProcessState, REPAIR_STOPPED};
 use crate::pipeline::live_status::LiveStatus;
 use crate::pipeline::open_pipeline::OpenPipeline;
-use crate::pipeline::reports::VerifyReport;
-use crate::pipeline::status::positions;
-use crate::pipeline::{copy, hold, pipeline_builder, probe, remote_head};
+use crate::pipeline::pipeline_status::positions;
+use crate::pipeline::{brake_hold, clone_once, pipeline_builder, progress_probe, remote_head};
+use crate::pipeline_ownership;
 
 /// LIMIT: how long a repair may take. It reads both sides once, which takes less than a day.
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
@@ -71,7 +71,7 @@ pub(crate) struct UnsavedVerifyResult {
 pub(crate) async fn compare(route: &OpenPipeline, show: usize) -> Result<UnsavedVerifyResult> {
     let begun = Instant::now();
     let pipeline = &route.pipeline;
-    let frontier = probe::inspect(route)
+    let frontier = progress_probe::inspect(route)
         .await?
         .map(|record| record.frontier())
         .unwrap_or_default();
@@ -84,7 +84,7 @@ pub(crate) async fn compare(route: &OpenPipeline, show: usize) -> Result<Unsaved
     // The replica may then only be behind, and waiting for a head would not help.
     let is_unconfirmed =
         feed.is_some_and(|feed| feed.evidence == CompletenessEvidence::Unconfirmed);
-    let sides = verify::ComparedStores {
+    let sides = store_verification::ComparedStores {
         pipeline: route.id.clone(),
         mode: route.mode(),
         is_key_value: route.is_cluster(),
@@ -103,10 +103,10 @@ pub(crate) async fn compare(route: &OpenPipeline, show: usize) -> Result<Unsaved
         converter: Arc::clone(&route.converter),
         clock: Arc::new(RealClock::default()),
         patience: pipeline.lag_budget + feed.map(PollingCaptureProfile::delay).unwrap_or_default(),
-        live: probe::is_running(route).await?,
+        live: progress_probe::is_running(route).await?,
     };
 
-    let verdict = verify::verify(&sides, show).await?;
+    let verdict = store_verification::verify(&sides, show).await?;
     let mut unseen = verdict.refused.clone();
     unseen.extend(route.unseen(true).await?);
     if pipeline.is_audit()
@@ -182,7 +182,7 @@ impl UnsavedVerifyResult {
 /// Otherwise this process claims the pipeline.
 async fn repair_copy(config: &Config, pipeline: &PipelineConfig) -> Result<u64> {
     let mut route = OpenPipeline::open(config, pipeline)?;
-    let held = hold::pending(&route)
+    let held = brake_hold::pending(&route)
         .await?
         .map(|hold| WriteRefusal::of_hold(&hold));
     admit(&format!("repair {}", route.id), held, config.permissions)?;
@@ -198,7 +198,7 @@ async fn repair_copy(config: &Config, pipeline: &PipelineConfig) -> Result<u64> 
             .as_u64()
             .ok_or_else(|| Error::corrupt(other));
     }
-    let Some(ownership) = owner::acquire(&route.local)? else {
+    let Some(ownership) = pipeline_ownership::acquire(&route.local)? else {
         return Err(Error::transient(format!(
             "cannot repair {}: another process of this machine runs a pipeline of this name and does not answer; {}",
             route.id,
@@ -210,13 +210,13 @@ async fn repair_copy(config: &Config, pipeline: &PipelineConfig) -> Result<u64> 
     let (requests, mut repairs) = mpsc::channel(1);
     let owner = ownership.owner().clone();
     let shared = LiveStatus::new(&pipeline.name);
-    let record = probe::inspect(&route).await?;
+    let record = progress_probe::inspect(&route).await?;
     let mut work = pipeline_builder::pipeline(&route, config, owner, shared.clone(), stop.clone());
     if record.is_some_and(|record| session_plan::newest_clone(&[record.frontier()]) > 0) {
         // `clone` made this copy, so correct it once. Following the source would leave a slot there that no process
         // reads.
         work.settings.permissions.starts_with_diff = true;
-        let copied = copy::once(work, &route).await?;
+        let copied = clone_once::once(work, &route).await?;
         return Ok(copied.map_or(0, |copied| copied.written + copied.removed));
     }
     let (asked, answer) = oneshot::channel();
@@ -240,7 +240,7 @@ async fn repair_copy(config: &Config, pipeline: &PipelineConfig) -> Result<u64> 
         // that record.
         let whole = async {
             while !shared.get().consistent {
-                hold::refuse_held(&shared.get())?;
+                brake_hold::refuse_held(&shared.get())?;
                 tokio::time::sleep(POLL).await;
             }
             Result::Ok(())

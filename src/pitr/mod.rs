@@ -1,9 +1,9 @@
 //! Point-in-time recovery: finds a moment in a journal, and writes its state or its changes to a destination.
 
 pub(crate) mod history_writer;
-pub(crate) mod journal;
+pub(crate) mod journal_inspection;
 pub(crate) mod replay;
-pub(crate) mod resolver;
 pub(crate) mod restorable_periods;
 pub(crate) mod restore;
-mod test_cluster;
+mod test_cluster_seeding;
+pub(crate) mod time_resolver;

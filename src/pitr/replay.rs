@@ -21,13 +21,13 @@ use driftless_teleport::filter::item_classes;
 use tokio_util::sync::CancellationToken;
 
 use crate::config::{Config, PipelineConfig};
+use crate::pipeline::command_reports::{PlannedChanges, ReplayReport};
 use crate::pipeline::live_status::LiveStatus;
 use crate::pipeline::open_pipeline::OpenPipeline;
-use crate::pipeline::reports::{PlannedChanges, ReplayReport};
+use crate::pipeline::pipeline_status::positions;
 use crate::pipeline::source_readers::ReadOnlyJournal;
-use crate::pipeline::status::positions;
 use crate::pitr::history_writer::{HistoryWriteRun, seek, speed};
-use crate::pitr::journal::HistoryBound;
+use crate::pitr::journal_inspection::HistoryBound;
 
 /// What to replay.
 #[derive(Clone, Debug)]

@@ -1,5 +1,5 @@
 //! Says which times this machine's journals can restore, across all timelines. It is an overview for people: a command
-//! asks the [resolver](super::resolver), which may prove more. Everything here blocks on the disk.
+//! asks the [resolver](super::time_resolver), which may prove more. Everything here blocks on the disk.
 
 use driftless_core::model::UnixMicros;
 use driftless_journal::pitr::restorable_periods;
@@ -8,8 +8,8 @@ use jiff::Timestamp;
 
 use crate::config::{AnyPipeline, Config};
 use crate::pipeline::source_readers;
-use crate::pitr::resolver::JournalHistory;
-use crate::recovery::direction::readers_by_timeline;
+use crate::pitr::time_resolver::JournalHistory;
+use crate::recovery::replication_direction::readers_by_timeline;
 
 /// The times between two moments, both included.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -19,13 +19,13 @@ use driftless_journal::{
 use tokio_util::sync::CancellationToken;
 
 use crate::config::{Config, PipelineConfig};
+use crate::pipeline::command_reports::RestoreReport;
 use crate::pipeline::live_status::LiveStatus;
 use crate::pipeline::open_pipeline::OpenPipeline;
-use crate::pipeline::reports::RestoreReport;
+use crate::pipeline::pipeline_status::positions;
 use crate::pipeline::source_readers::ReadOnlyJournal;
-use crate::pipeline::status::positions;
 use crate::pitr::history_writer::{HistoryWriteRun, seek};
-use crate::pitr::journal::HistoryBound;
+use crate::pitr::journal_inspection::HistoryBound;
 
 /// How a state is written.
 #[derive(Default)]

@@ -2,8 +2,8 @@
 //!
 //! `observe` is the only reader of a site's record, and `execute` its only writer.
 
-pub(crate) mod direction;
+pub(crate) mod cluster_sites;
 pub(crate) mod execute;
-pub(crate) mod guard;
 pub(crate) mod observe;
-pub(crate) mod sites;
+pub(crate) mod replication_direction;
+pub(crate) mod write_guard;

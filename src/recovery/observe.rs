@@ -22,8 +22,8 @@ use serde_json::Value;
 use uuid::Uuid;
 
 use crate::config::BackupConfig;
-use crate::owner;
-use crate::recovery::sites::ClusterSites;
+use crate::pipeline_ownership;
+use crate::recovery::cluster_sites::ClusterSites;
 use crate::state_dir::TopologyCache;
 
 /// A cluster, as it was seen at one moment.
@@ -423,7 +423,7 @@ impl ClusterView {
     pub(crate) async fn other_capturer(&self) -> Option<OwnerId> {
         self.capturer()
             .await
-            .filter(|capturer| !owner::is_this_folder(&self.sites.state_dir, capturer))
+            .filter(|capturer| !pipeline_ownership::is_this_folder(&self.sites.state_dir, capturer))
     }
 
     /// Says so if `site` is taken for the primary without the word of the other site.

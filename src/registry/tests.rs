@@ -9,12 +9,12 @@ use driftless_core::model::{
     BackendItem, BackendName, ChangeOp, DataLayout, RowChange, SourceTable, UnixMicros,
 };
 use driftless_dynamodb::{BACKEND as DYNAMODB, teleport_item as dynamodb};
-use driftless_etcd::{BACKEND as ETCD, body as etcd};
+use driftless_etcd::{BACKEND as ETCD, row_body as etcd};
 use driftless_postgres::BACKEND as POSTGRESQL;
-use driftless_postgres::body::{self as postgres_body, ColumnValue};
 use driftless_postgres::kv_row::{self, KvColumnIndexes};
+use driftless_postgres::row_body::{self as postgres_body, ColumnValue};
 use driftless_sqlite::BACKEND as SQLITE;
-use driftless_sqlite::body::{self, SqliteRowBody};
+use driftless_sqlite::row_body::{self, SqliteRowBody};
 use rusqlite::types::ValueRef;
 
 const R: &str = "6b1d2a5e-4c1f-4a9e-9a55-0f7c2f7d1b42";
@@ -85,7 +85,7 @@ fn stored(backend: BackendName, key: &str, item: &BackendItem) -> Stored {
     let mut out = Vec::new();
     let table = match backend {
         SQLITE => {
-            body::from_item(item, T, &mut out).unwrap();
+            row_body::from_item(item, T, &mut out).unwrap();
             Arc::default()
         }
         ETCD => {
@@ -147,7 +147,7 @@ const ROUTES: [(BackendName, BackendName); 4] = [
 /// Decodes the item in a stored body.
 fn read(backend: BackendName, body: &[u8]) -> BackendItem {
     match backend {
-        SQLITE => body::to_item(body).unwrap(),
+        SQLITE => row_body::to_item(body).unwrap(),
         ETCD => etcd::to_item(body).unwrap(),
         DYNAMODB => dynamodb::to_item(body).unwrap(),
         _ => KvColumnIndexes::of(&kv_row::shape("public"))

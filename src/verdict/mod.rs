@@ -1,9 +1,9 @@
 //! The one answer to "is the cluster protected?". `status`, the page, the metrics and `notify` all show it.
 
-mod rules;
 mod safeguards;
 #[cfg(test)]
 mod tests;
+mod verdict_rules;
 
 use std::fmt;
 
@@ -11,8 +11,8 @@ use driftless_core::error::RemedyCommand;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
-pub(crate) use rules::{LOOK, OLD_BACKUP, judge};
 pub(crate) use safeguards::{DestinationRole, PipelineSafeguards};
+pub(crate) use verdict_rules::{LOOK, OLD_BACKUP, judge};
 
 /// Whether a cluster is protected, and if not, why and what helps. No text has a key, a value or a password.
 #[derive(Clone, Debug, PartialEq, Serialize)]

@@ -11,7 +11,7 @@ use super::ProtectionLevel::{Degraded, Protected, Unknown, Unprotected};
 use super::safeguards::DestinationRole;
 use super::*;
 use crate::pipeline::live_status::BackupStatus;
-use crate::pipeline::status::{PipelineState, PipelineStatus};
+use crate::pipeline::pipeline_status::{PipelineState, PipelineStatus};
 
 const NOW: Timestamp = Timestamp::constant(1_800_000_000, 0);
 

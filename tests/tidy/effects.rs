@@ -52,9 +52,9 @@ fn is_pure(path: &str) -> bool {
         return [
             "src/objects/listing_schedule.rs",
             "src/commands/promote/operator_steps.rs",
-            "src/notify/debounce.rs",
+            "src/notify/verdict_debounce.rs",
             "src/verdict/mod.rs",
-            "src/verdict/rules.rs",
+            "src/verdict/verdict_rules.rs",
         ]
         .contains(&path);
     };
@@ -155,11 +155,11 @@ fn only_the_command_line_writes_to_the_terminal() {
 /// Files that may start tasks or threads, each with the reason. All other code runs in the task of its caller.
 const SPAWNERS: &[(&str, &str)] = &[
     (
-        "crates/engine/src/lane/executor.rs",
+        "crates/engine/src/lane/lane_executor.rs",
         "a lane runs on a thread of its own",
     ),
     ("src/cli/", "the runtime, the status server, signals"),
-    ("src/daemon/pipelines.rs", "one task per pipeline"),
+    ("src/daemon/pipeline_runner.rs", "one task per pipeline"),
     (
         "src/daemon/verdict_monitor.rs",
         "no pipeline waits for a webhook",
@@ -183,12 +183,12 @@ const SPAWNERS: &[(&str, &str)] = &[
         "checksums of several objects are computed at once",
     ),
     (
-        "crates/objects/src/folder.rs",
+        "crates/objects/src/folder_store.rs",
         "reading and writing files blocks",
     ),
-    ("crates/sqlite/src/reader.rs", "reading a file blocks"),
+    ("crates/sqlite/src/file_reader.rs", "reading a file blocks"),
     (
-        "crates/sqlite/src/stream/tail.rs",
+        "crates/sqlite/src/stream/change_stream.rs",
         "a file is watched, which blocks",
     ),
     (
@@ -204,7 +204,7 @@ const SPAWNERS: &[(&str, &str)] = &[
         "pages arrive while another one is passed on",
     ),
     (
-        "crates/core/src/conditional_sink/writer.rs",
+        "crates/core/src/conditional_sink/lane_writer.rs",
         "several commits are in flight",
     ),
     (
@@ -236,15 +236,15 @@ const SPAWNERS: &[(&str, &str)] = &[
         "an answer is read while the next statement is sent",
     ),
     (
-        "crates/postgres/src/session/pool.rs",
+        "crates/postgres/src/session/session_pool.rs",
         "an idle session is closed when it expires",
     ),
     (
-        "crates/postgres/src/stream/receiver.rs",
+        "crates/postgres/src/stream/wal_receiver.rs",
         "feedback must not depend on the sink",
     ),
     (
-        "crates/postgres/src/raw/sequences/follow.rs",
+        "crates/postgres/src/raw/sequences/sequence_replication.rs",
         "sequences are read beside the stream, and a batch never waits for it",
     ),
     (
@@ -252,7 +252,7 @@ const SPAWNERS: &[(&str, &str)] = &[
         "the source is watched even while no batch is taken",
     ),
     (
-        "crates/postgres/src/stream/spool.rs",
+        "crates/postgres/src/stream/transaction_spool.rs",
         "writing a file blocks",
     ),
 ];

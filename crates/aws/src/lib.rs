@@ -11,9 +11,9 @@
 //! Of driftless, this crate uses only `driftless-core`.
 #![warn(unreachable_pub)]
 
-mod credentials;
+mod credential_cache;
 pub mod errors;
-pub mod rds;
+pub mod rds_auth_token;
 
 use std::sync::Arc;
 
@@ -35,8 +35,8 @@ use driftless_core::error::{Error, Result, root_cause};
 use driftless_core::model::is_loopback;
 use serde_json::{Value, json};
 
-use self::credentials::ReloadingCredentialProvider;
-pub use self::credentials::{AccessKey, CredentialCache};
+use self::credential_cache::ReloadingCredentialProvider;
+pub use self::credential_cache::{AccessKey, CredentialCache};
 use self::errors::of_credentials;
 
 /// The configured region and credentials of a source or a destination.
@@ -154,7 +154,7 @@ fn ca_bundle(found: &SdkConfig) -> Result<Option<Vec<u8>>> {
         .map_err(|error| Error::config(format!("cannot read {file}")).because(error))?;
     // The SDK panics on a certificate that it cannot parse.
     let mut roots = rustls::RootCertStore::empty();
-    for certificate in driftless_core::tls::certificates(&file, &pem)? {
+    for certificate in driftless_core::tls_verification::certificates(&file, &pem)? {
         roots
             .add(certificate)
             .map_err(|error| Error::config(format!("cannot read {file}")).because(error))?;

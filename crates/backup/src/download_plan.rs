@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use driftless_lifecycle::TimelineId;
 use jiff::Timestamp;
 
-use crate::format::{BackupEntryManifest, CompleteBackupSnapshot};
+use crate::manifest_format::{BackupEntryManifest, CompleteBackupSnapshot};
 
 /// The period that a reader wants.
 #[derive(Clone, Copy, Debug, Default)]
@@ -162,7 +162,7 @@ impl BackupLogCatalog {
 
 #[cfg(test)]
 mod tests {
-    use super::super::format::SnapshotReplayStart;
+    use super::super::manifest_format::SnapshotReplayStart;
     use super::*;
 
     /// A letter is an entry of that series, and a capital one has a snapshot. Entry n is complete at second n.

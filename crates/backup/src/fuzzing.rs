@@ -7,10 +7,10 @@ use driftless_core::model::{ChangeBatch, Checkpoint, Position};
 use driftless_journal::fuzzing::memory_disk;
 use driftless_journal::{Compression, JournalEventRecord, JournalOptions, JournalWriter};
 
+use crate::age_encryption::{BackupKeyring, VERSION, decode_manifest, unpack};
 use crate::download_plan::{BackupLogCatalog, RestoreWindow};
-use crate::encryption::{BackupKeyring, VERSION, decode_manifest, unpack};
-use crate::format::{BackupPruneHorizon, entry_name, entry_number, snapshot_of};
 use crate::json_lines::{BackupLineDecoder, BackupLineEncoder};
+use crate::manifest_format::{BackupPruneHorizon, entry_name, entry_number, snapshot_of};
 
 /// New in each process, so no input is authentic unless the harness seals it.
 static KEYS: LazyLock<BackupKeyring> = LazyLock::new(|| {

@@ -18,7 +18,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::ser::Formatter;
 use serde_json::value::RawValue;
 
-use crate::format::{BackedUpFile, OBJECT_BYTES};
+use crate::manifest_format::{BackedUpFile, OBJECT_BYTES};
 
 /// LIMIT: bytes of a decoded batch. The allocator reuses buffers of this size at once.
 const BATCH_BYTES: usize = 240 << 10;

@@ -20,32 +20,32 @@
 //! Of driftless, this crate uses `driftless-core`, `driftless-journal`, `driftless-lifecycle` and `driftless-objects`.
 #![warn(unreachable_pub)]
 
-mod audit_events;
-mod download;
+mod age_encryption;
+mod audit_event_backup;
+mod backup_download;
+mod backup_inspection;
+mod backup_pruning;
+mod backup_repository;
+mod backup_uploader;
 mod download_plan;
-mod encryption;
-mod format;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzzing;
-mod inspect;
+mod journal_shipper;
 mod json_lines;
-mod objects;
-mod prune;
-mod repository;
-mod shipper;
-mod uploader;
+mod manifest_format;
+mod object_backup;
 
-pub use audit_events::{AuditBackupReader, AuditEventShipper};
-pub use download::{DownloadedJournal, RestoreWindowTolerance};
+pub use age_encryption::BackupKeyring;
+pub use audit_event_backup::{AuditBackupReader, AuditEventShipper};
+pub use backup_download::{DownloadedJournal, RestoreWindowTolerance};
+pub use backup_inspection::{BackupVerifyReport, ListedBackupSnapshot};
+pub use backup_pruning::BackupPruneReport;
+pub use backup_repository::BackupRepository;
+pub use backup_uploader::{BackupUploader, ProductionSourceEvidence};
 pub use download_plan::RestoreWindow;
-pub use encryption::BackupKeyring;
-pub use format::{
+pub use journal_shipper::{BackedUpPeriod, JournalShipper, ShippingRoundInput};
+pub use manifest_format::{
     BackedUpBrakeState, BackedUpFile, BackupContentKind, BackupEntryManifest, BackupOriginPipeline,
     CompleteBackupSnapshot, LastDurableChange,
 };
-pub use inspect::{BackupVerifyReport, ListedBackupSnapshot};
-pub use objects::ObjectBackupShipper;
-pub use prune::BackupPruneReport;
-pub use repository::BackupRepository;
-pub use shipper::{BackedUpPeriod, JournalShipper, ShippingRoundInput};
-pub use uploader::{BackupUploader, ProductionSourceEvidence};
+pub use object_backup::ObjectBackupShipper;

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::append_only::{AuditLogComparison, TamperAlarm};
+use crate::append_only_policy::{AuditLogComparison, TamperAlarm};
 use crate::error::{Error, Result};
 use crate::model::{BrakeHold, OwnerId, versioned_document};
 use crate::source::BoxedFuture;

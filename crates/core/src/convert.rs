@@ -4,8 +4,8 @@
 //! The *body* of a row is everything but its key, in the backend's own encoding. A *put* has the whole body. A *patch*
 //! is a partial update: it omits some unchanged parts of the body.
 
-pub mod columns;
-pub mod envelope;
+pub mod column_reader;
+pub mod debezium_envelope;
 
 use std::borrow::Cow;
 use std::sync::Arc;

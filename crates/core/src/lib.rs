@@ -4,19 +4,18 @@
 //!
 //! | modules | what |
 //! |---|---|
-//! | [`model`], [`error`], [`timing`] | plain values: batches, checkpoints, claims; the one error type; periods and limits |
-//! | [`source`], [`sink`], [`store`], [`convert`], [`transform`], [`live_cluster_guard`], [`batch_pool`] | the contracts between the engine and a backend |
+//! | [`model`], [`error`], [`timing_settings`] | plain values: batches, checkpoints, claims; the one error type; periods and limits |
+//! | [`source`], [`sink`], [`store`], [`convert`], [`row_transform`], [`live_cluster_guard`], [`batch_pool`] | the contracts between the engine and a backend |
 //! | [`endpoint`], [`yaml`] | how a backend reads its settings, and opens a source or a destination |
-//! | [`ledger`], [`control_record`] | who owns a pipeline, which commit comes next, and which side is live: the rules of all sinks |
-//! | [`conditional_sink`], [`background_stream`], [`page_reader`], [`polling_source`], [`backoff`], [`encryption_key`], [`tls`] | parts that several crates would otherwise repeat |
+//! | [`lane_ownership`], [`control_record`] | who owns a pipeline, which commit comes next, and which side is live: the rules of all sinks |
+//! | [`conditional_sink`], [`background_stream`], [`page_reader`], [`polling_source`], [`backoff`], [`encryption_key`], [`tls_verification`] | parts that several crates would otherwise repeat |
 //! | [`telemetry`], [`failpoint`] | logs and metrics; places at which a test can stop the program |
 #![warn(unreachable_pub)]
 
-pub mod append_only;
+pub mod append_only_policy;
 pub mod background_stream;
 pub mod backoff;
 pub mod batch_pool;
-mod clock;
 pub mod conditional_sink;
 pub mod control_record;
 pub mod convert;
@@ -25,17 +24,18 @@ pub mod encryption_key;
 pub mod endpoint;
 pub mod error;
 pub mod failpoint;
-pub mod folder_entry;
-pub mod ledger;
+pub mod lane_ownership;
 pub mod live_cluster_guard;
 pub mod model;
 pub mod page_reader;
 pub mod polling_source;
+pub mod row_transform;
 pub mod sink;
 pub mod source;
+mod steady_clock;
 pub mod store;
+pub mod symlink_safe_path;
 pub mod telemetry;
-pub mod timing;
-pub mod tls;
-pub mod transform;
+pub mod timing_settings;
+pub mod tls_verification;
 pub mod yaml;

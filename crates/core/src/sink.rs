@@ -51,7 +51,7 @@ pub trait Sink: Send + Sync {
     /// owner can no longer commit. Creates driftless' own tables and the layout's schema if they are missing. On
     /// return, no commit of the previous owner is in flight.
     ///
-    /// [`crate::ledger::LaneTakeover`] decides what the claim changes. If the copied data is gone but the checkpoints
+    /// [`crate::lane_ownership::LaneTakeover`] decides what the claim changes. If the copied data is gone but the checkpoints
     /// remain, the sink adds [`crate::model::CheckpointMarker::Replaced`] to the checkpoint of each lane.
     fn claim<'a>(
         &'a self,
@@ -136,7 +136,7 @@ pub trait SinkWriter: Send {
     /// Makes three things durable in one step, all or nothing: the staged changes, the commit's own changes, and its
     /// checkpoint `upto`.
     ///
-    /// [`crate::ledger::CommitSequenceState`] compares the commit with the lane's record. The record has the number of the last
+    /// [`crate::lane_ownership::CommitSequenceState`] compares the commit with the lane's record. The record has the number of the last
     /// applied commit, and an epoch:
     ///
     /// - The record is at `number - 1`, under this writer's epoch: the sink applies the commit.

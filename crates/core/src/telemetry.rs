@@ -3,7 +3,7 @@
 //! One function per event writes both the log line and the metric, so that they always agree. [`names`] lists all
 //! metrics with their meaning, and `/metrics` shows the same meanings. The program decides where both go.
 
-pub mod waits;
+pub mod wait_registry;
 
 use metrics::counter;
 

@@ -6,21 +6,21 @@
 use aws_sdk_dynamodb::types::TransactWriteItem;
 use driftless_core::error::Result;
 
-use crate::body;
 use crate::key_codec::{
     DynamoKeyCodec, {self},
 };
-use crate::transaction::LARGEST;
+use crate::row_body;
+use crate::transaction_builder::LARGEST;
 
 /// Returns the size in bytes of the DynamoDB item that stores a Teleport row; `None` if DynamoDB cannot store `key`.
 pub(crate) fn size(key: &[u8], bytes: &[u8]) -> Result<Option<usize>> {
     let Ok(mut item) = DynamoKeyCodec::Teleport.attributes(key) else {
         return Ok(None);
     };
-    item.extend(body::decode(bytes)?);
+    item.extend(row_body::decode(bytes)?);
     Ok(Some(
         item.iter()
-            .map(|(name, value)| body::size(name, value))
+            .map(|(name, value)| row_body::size(name, value))
             .sum(),
     ))
 }
@@ -50,7 +50,7 @@ pub(crate) fn of_actions(actions: &[TransactWriteItem], table: &str) -> u64 {
     let sizes = puts.map(|put| {
         put.item
             .iter()
-            .map(|(name, value)| body::size(name, value) as u64)
+            .map(|(name, value)| row_body::size(name, value) as u64)
             .sum()
     });
     sizes

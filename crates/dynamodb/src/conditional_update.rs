@@ -9,9 +9,9 @@ use aws_sdk_dynamodb::types::{
 };
 use driftless_core::error::Result;
 
-use crate::body::ItemAttributes;
-use crate::ledger;
-use crate::transaction::incomplete;
+use crate::checkpoint_records;
+use crate::row_body::ItemAttributes;
+use crate::transaction_builder::incomplete;
 
 /// An update of one item: the attributes that it sets, and the conditions under which it applies.
 #[derive(Default)]
@@ -53,14 +53,14 @@ impl ConditionalUpdate {
 
     /// Requires that the item does not exist.
     pub(crate) fn require_absent(&mut self) {
-        let short = self.name(ledger::PIPELINE);
+        let short = self.name(checkpoint_records::PIPELINE);
         self.conditions
             .push(format!("attribute_not_exists({short})"));
     }
 
     /// Requires that the item does not exist, or that the attribute `name` equals one of `texts`.
     pub(crate) fn require_absent_or(&mut self, name: &str, texts: &[&str]) {
-        let pipeline = self.name(ledger::PIPELINE);
+        let pipeline = self.name(checkpoint_records::PIPELINE);
         let short = self.name(name);
         let values: Vec<String> = (0..texts.len())
             .map(|index| format!(":or{index}"))
@@ -69,7 +69,7 @@ impl ConditionalUpdate {
             values
                 .iter()
                 .cloned()
-                .zip(texts.iter().map(|text| ledger::s(text))),
+                .zip(texts.iter().map(|text| checkpoint_records::s(text))),
         );
         self.conditions.push(format!(
             "(attribute_not_exists({pipeline}) OR {short} IN ({}))",

@@ -16,7 +16,7 @@ use aws_sdk_dynamodb::error::SdkError;
 use driftless_aws::{AwsSettings, SharedAwsConfig, endpoint, find, parts};
 use driftless_core::backoff::RetryBackoff;
 use driftless_core::error::{Error, Result};
-use driftless_core::timing::PeerTimeouts;
+use driftless_core::timing_settings::PeerTimeouts;
 use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 use tokio::time::Instant;

@@ -10,7 +10,7 @@ use driftless_core::error::{Error, Result};
 use driftless_core::model::{BackendItem, RowChange, UnixMicros};
 
 use crate::capacity_units;
-use crate::table_shape::TtlAttributeCache;
+use crate::table_definition::TtlAttributeCache;
 use crate::teleport_item::{
     TeleportItemRef, {self},
 };

@@ -18,18 +18,18 @@ use driftless_core::backoff::RetryBackoff;
 use driftless_core::error::{Error, Result};
 use tokio::sync::OnceCell;
 
+use crate::checkpoint_records::{
+    PIPELINE, RECORD, {self},
+};
 use crate::connect::{DynamoTableClient, SdkResult};
 use crate::describe_table::{
     DynamoTableDescription, describe, {self},
 };
 use crate::errors::{AwsSdkError, DynamoErrorCause, cause};
-use crate::ledger::{
-    PIPELINE, RECORD, {self},
-};
-use crate::table_protection::TableProtection;
-use crate::table_shape::{
+use crate::table_definition::{
     DynamoTableDefinition, KeyAttributeDefinition, MaxThroughput, SecondaryIndexDefinition,
 };
+use crate::table_protection::TableProtection;
 
 /// LIMIT: how long to wait until a new table is ready. That takes up to a minute, or several minutes with indexes.
 const READY_TIMEOUT: Duration = Duration::from_secs(600);
@@ -188,7 +188,7 @@ async fn warn_if_expiry_differs(access: &DynamoTableClient, source: &DynamoTable
 /// Records in the checkpoint table that the data table is being created.
 async fn mark_unfinished(access: &DynamoTableClient) -> Result<()> {
     let ours = &access.options().checkpoints;
-    let item = ledger::key(ledger::UNFINISHED, access.table());
+    let item = checkpoint_records::key(checkpoint_records::UNFINISHED, access.table());
     let put = |client: Client| {
         client
             .put_item()
@@ -205,7 +205,7 @@ async fn mark_unfinished(access: &DynamoTableClient) -> Result<()> {
 /// Whether driftless began to create the data table and has not finished it.
 async fn is_unfinished(access: &DynamoTableClient) -> Result<bool> {
     let ours = &access.options().checkpoints;
-    let key = ledger::key(ledger::UNFINISHED, access.table());
+    let key = checkpoint_records::key(checkpoint_records::UNFINISHED, access.table());
     let get = |client: Client| {
         client
             .get_item()
@@ -224,7 +224,7 @@ async fn is_unfinished(access: &DynamoTableClient) -> Result<bool> {
 /// Deletes the marker that [`mark_unfinished`] wrote.
 async fn mark_finished(access: &DynamoTableClient) -> Result<()> {
     let ours = &access.options().checkpoints;
-    let key = ledger::key(ledger::UNFINISHED, access.table());
+    let key = checkpoint_records::key(checkpoint_records::UNFINISHED, access.table());
     let delete = |client: Client| {
         client
             .delete_item()

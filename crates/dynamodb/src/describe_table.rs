@@ -11,7 +11,7 @@ use driftless_core::error::{Error, Result};
 use crate::connect::DynamoTableClient;
 use crate::errors::{DynamoErrorCause, cause};
 use crate::options::DynamoPipelineSide;
-use crate::table_shape::{
+use crate::table_definition::{
     DynamoTableDefinition, KeyAttributeDefinition, MaxThroughput, SecondaryIndexDefinition,
 };
 

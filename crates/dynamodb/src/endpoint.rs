@@ -14,7 +14,7 @@ use serde_json::Value;
 
 use crate::{
     DynamoOptions, DynamoPipelineSide, DynamoSink, DynamoSource, DynamoStore, DynamoTableClient,
-    capacity_units, check, describe_table, iam, server_clock,
+    capacity_units, describe_table, iam_policy, preflight_checks, server_clock,
 };
 
 pub(crate) fn source(settings: &DynamoOptions, pipeline: &PipelineOptions<'_>) -> SourceEndpoint {
@@ -27,7 +27,7 @@ pub(crate) fn source(settings: &DynamoOptions, pipeline: &PipelineOptions<'_>) -
     let source = Arc::new(DynamoSource::new(&access));
     let store = polling_source::observed(settings.place(), Arc::new(DynamoStore::new(&access)));
     SourceEndpoint {
-        policy: Some(iam::policy(&options_in_region(&access))),
+        policy: Some(iam_policy::policy(&options_in_region(&access))),
         inspector: Arc::new(DynamoInspector { access }),
         ..SourceEndpoint::new(settings.place(), source, store)
     }
@@ -40,7 +40,7 @@ pub(crate) fn sink(settings: &DynamoOptions, pipeline: &PipelineOptions<'_>) -> 
     let capacity = ItemSizeLimitProbe {
         limit: "DynamoDB accepts items of at most 400 KiB, with keys of at most 1016 bytes in UTF-8",
         largest: ItemSizeLimit::default(),
-        unit_price: Some(crate::cost::WRITE_UNIT),
+        unit_price: Some(crate::cost_estimate::WRITE_UNIT),
         write_units: Some(|key, body| {
             Ok(capacity_units::size(key, body)?
                 .map_or(0, |size| capacity_units::of_item(size as u64)))
@@ -51,8 +51,8 @@ pub(crate) fn sink(settings: &DynamoOptions, pipeline: &PipelineOptions<'_>) -> 
         control: Some(Arc::new(access.clone())),
         scratch: Some(Arc::new(access.clone())),
         part: settings.table.clone(),
-        policy: Some(iam::policy(&options)),
-        server_policy: Some(iam::server_policy(&options)),
+        policy: Some(iam_policy::policy(&options)),
+        server_policy: Some(iam_policy::server_policy(&options)),
         capacity: Some(capacity),
         inspector: Arc::new(DynamoInspector { access }),
         ..SinkEndpoint::new(settings.place(), sink, store)
@@ -159,13 +159,13 @@ impl BackendInspector for DynamoInspector {
         Box::pin(async {
             let found = describe_table::describe(&self.access, self.access.table()).await?;
             Ok(Vec::from_iter(found.and_then(|table| {
-                check::server_capacity(self.access.options(), &table, storage)
+                preflight_checks::server_capacity(self.access.options(), &table, storage)
             })))
         })
     }
 
     fn findings(&self) -> BoxedFuture<'_, Vec<CheckFinding>> {
-        Box::pin(async { Ok(Box::pin(check::findings(&self.access)).await) })
+        Box::pin(async { Ok(Box::pin(preflight_checks::findings(&self.access)).await) })
     }
 
     fn facts<'a>(&'a self, _tables: &'a [Arc<SourceTable>]) -> BoxedFuture<'a, EndpointSummary> {

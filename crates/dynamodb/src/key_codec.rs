@@ -15,9 +15,9 @@ use aws_sdk_dynamodb::types::AttributeValue;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{DataLayout, SourceTable, shown};
 
-use crate::body::ItemAttributes;
 use crate::canonical_number::canonical;
-use crate::table_shape::{DynamoTableDefinition, HASH, KeyAttributeDefinition, PATH};
+use crate::row_body::ItemAttributes;
+use crate::table_definition::{DynamoTableDefinition, HASH, KeyAttributeDefinition, PATH};
 /// The value of the partition key in all of Teleport's items. Every sort key begins with it, too.
 pub(crate) const TELEPORT: &str = "teleport";
 /// The exclusive upper bound of Teleport's sort keys.

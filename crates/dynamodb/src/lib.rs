@@ -21,42 +21,42 @@
 //! Of driftless, this crate uses only `driftless-core` and `driftless-aws`. Start at [`REGISTRATION`].
 #![warn(unreachable_pub)]
 
-mod audit;
-mod body;
+mod audit_codec;
 mod canonical_number;
 mod capacity_units;
-mod check;
-mod claim;
-mod columns;
+mod checkpoint_records;
+mod column_reader;
 mod conditional_update;
 mod connect;
 mod convert;
-mod cost;
+mod cost_estimate;
 mod create_tables;
 mod describe_table;
 mod endpoint;
 mod errors;
-mod iam;
+mod iam_policy;
 mod key_codec;
-mod ledger;
+mod lane_claim;
 mod options;
 mod permission_check;
+mod preflight_checks;
 mod range_split;
 mod rate_limit;
+mod read_checkpoints;
 mod read_items;
-mod read_ledger;
 mod request_address;
-mod scratch;
+mod row_body;
+mod scratch_store;
 mod server_clock;
 mod settings;
 mod sink;
 mod source;
 mod store;
 mod stream;
+mod table_definition;
 mod table_protection;
-mod table_shape;
 pub mod teleport_item;
-mod transaction;
+mod transaction_builder;
 mod write_budget;
 mod writer;
 
@@ -81,5 +81,5 @@ pub const REGISTRATION: BackendRegistration = BackendRegistration {
     read: settings::read,
     codec: |_| Ok(Arc::new(convert::DynamoItemCodec)),
     raw: Some(|_| Arc::new(convert::RawDynamoConverter::default())),
-    events: Some(|| Ok(Arc::new(audit::DynamoAuditCodec::new()?))),
+    events: Some(|| Ok(Arc::new(audit_codec::DynamoAuditCodec::new()?))),
 };

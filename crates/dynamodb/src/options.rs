@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use driftless_aws::AccessKey;
 use driftless_core::model::{DataLayout, EventRetention};
-use driftless_core::timing::TimingSettings;
+use driftless_core::timing_settings::TimingSettings;
 
 /// The side of a pipeline that the table is on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

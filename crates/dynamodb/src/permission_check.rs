@@ -15,15 +15,15 @@ use driftless_core::model::CheckFinding;
 use futures_util::future::join_all;
 use tokio::sync::Semaphore;
 
-use crate::body::ItemAttributes;
 use crate::connect::{DynamoTableClient, SdkResult};
 use crate::describe_table::DynamoTableDescription;
 use crate::errors::{AwsSdkError, DynamoErrorCause, cause};
-use crate::iam::{self, IamResource};
+use crate::iam_policy::{self, IamResource};
 use crate::options::DynamoCaptureSetting;
+use crate::row_body::ItemAttributes;
 use crate::stream::{DynamoStreamsClient, ShardReadError};
-use crate::table_shape::{DynamoTableDefinition, KeyAttributeDefinition};
-use crate::{create_tables, transaction};
+use crate::table_definition::{DynamoTableDefinition, KeyAttributeDefinition};
+use crate::{create_tables, transaction_builder};
 
 const NEVER: &str = "attribute_exists(#key) AND attribute_not_exists(#key)";
 const PROBE: &str = "!driftless-check";
@@ -39,7 +39,7 @@ pub(crate) async fn findings(
     let mut found = Vec::new();
     let mut untried = BTreeSet::new();
 
-    for (resource, actions) in iam::grants(options) {
+    for (resource, actions) in iam_policy::grants(options) {
         let (name, shape) = match resource {
             IamResource::Table => (
                 &options.table,
@@ -86,7 +86,7 @@ pub(crate) async fn findings(
         .map(|action| format!("dynamodb:{action}"))
         .collect();
     untried.extend(
-        iam::key_actions(options)
+        iam_policy::key_actions(options)
             .iter()
             .filter(|_| table.is_none())
             .map(|action| (*action).to_owned()),
@@ -178,7 +178,7 @@ impl TablePermissionProbe<'_> {
                 let keys = KeysAndAttributes::builder()
                     .keys(self.key())
                     .build()
-                    .map_err(|_| transaction::incomplete())?;
+                    .map_err(|_| transaction_builder::incomplete())?;
                 self.send(|client| {
                     client
                         .batch_get_item()

@@ -13,20 +13,20 @@ use driftless_core::model::{ChangeBatch, ChangeOp};
 use futures_util::future::try_join_all;
 use tokio::time::sleep;
 
-use crate::body::{
-    ItemAttributes, {self},
-};
+use crate::checkpoint_records::s;
 use crate::connect::DynamoTableClient;
 use crate::key_codec::{
     DynamoKeyCodec, PATH_END, TELEPORT, {self},
 };
-use crate::ledger::s;
 use crate::range_split::{
     KeyProbeQuery, {self},
 };
+use crate::row_body::{
+    ItemAttributes, {self},
+};
 use crate::server_clock::local_time;
 use crate::stream::reader_limit::AuthServerExpiries;
-use crate::table_shape::{HASH, PATH};
+use crate::table_definition::{HASH, PATH};
 use crate::teleport_item::{EXPIRES, VALUE};
 
 /// LIMIT: keys in one request, set by DynamoDB.
@@ -364,7 +364,7 @@ impl DynamoItemReader {
             return Ok(None);
         };
         let mut bytes = Vec::new();
-        body::encode(item, &keys.names(), &mut bytes)?;
+        row_body::encode(item, &keys.names(), &mut bytes)?;
         match cursor(&key) {
             Some(cursor) => batch.push_scanned(table, &key, &bytes, &cursor),
             None => batch.push(ChangeOp::Put, false, table, &key, &bytes, 0),

@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use driftless_core::convert::columns::ColumnReader;
+use driftless_core::convert::column_reader::ColumnReader;
 use driftless_core::endpoint::{
     BackendRegistration, EndpointSettings, PipelineOptions, PipelineSide, SinkEndpoint,
     SourceCharacteristics, SourceEndpoint, settings_of,
@@ -155,7 +155,7 @@ impl EndpointSettings for DynamoOptions {
     }
 
     fn columns(&self) -> Option<Arc<dyn ColumnReader>> {
-        Some(Arc::new(super::columns::DynamoColumnReader::default()))
+        Some(Arc::new(super::column_reader::DynamoColumnReader::default()))
     }
 
     fn equals(&self, other: &dyn EndpointSettings) -> bool {

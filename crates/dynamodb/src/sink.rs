@@ -1,6 +1,6 @@
 //! Implements [`CheckpointStore`] for a destination, which has one table for the data and one for checkpoints.
 //!
-//! A commit writes data and positions in one transaction. A claim is one transaction, too. [`super::ledger`] describes
+//! A commit writes data and positions in one transaction. A claim is one transaction, too. [`super::checkpoint_records`] describes
 //! the conditions of both. If a source transaction is larger than DynamoDB allows, several commits write it, each with
 //! its position.
 //!
@@ -15,19 +15,19 @@ use driftless_core::conditional_sink::{
     StoredPipelineRecords,
 };
 use driftless_core::error::{Error, Result};
-use driftless_core::ledger::LaneTakeover;
+use driftless_core::lane_ownership::LaneTakeover;
 use driftless_core::model::{DataLayout, LaneClaim, PipelineId, SourceTable};
 use driftless_core::sink::CommitLimits;
 use parking_lot::Mutex;
 
+use crate::checkpoint_records::DynamoLedgerFields;
 use crate::connect::DynamoTableClient;
 use crate::describe_table::describe;
-use crate::ledger::DynamoLedgerFields;
-use crate::table_shape::DynamoTableDefinition;
-use crate::transaction::ACTIONS;
+use crate::table_definition::DynamoTableDefinition;
+use crate::transaction_builder::ACTIONS;
 use crate::writer::DynamoLaneWriter;
-use crate::{claim, create_tables, read_ledger};
-/// How many actions of each transaction are reserved for writing position slots, see [`super::ledger`]. One is enough,
+use crate::{create_tables, lane_claim, read_checkpoints};
+/// How many actions of each transaction are reserved for writing position slots, see [`super::checkpoint_records`]. One is enough,
 /// because the lane's own item holds the positions that are not in a slot yet.
 const SLOTS_EACH: usize = 1;
 /// LIMIT: bytes of a commit's changes. DynamoDB allows 4 MB in a transaction, but charges two write units for each KB.
@@ -191,14 +191,14 @@ impl CheckpointStore for DynamoDestinationTables {
         &self,
         pipeline: &PipelineId,
     ) -> Result<Option<StoredPipelineRecords<DynamoLedgerFields>>> {
-        read_ledger::read(&self.access, pipeline, self.pipeline.get().is_some()).await
+        read_checkpoints::read(&self.access, pipeline, self.pipeline.get().is_some()).await
     }
 
     async fn neighbours(
         &self,
         pipeline: &PipelineId,
     ) -> Result<NeighbourPipelines<Option<String>>> {
-        read_ledger::neighbours(&self.access, pipeline).await
+        read_checkpoints::neighbours(&self.access, pipeline).await
     }
 
     fn is_replaced(&self, own: &DynamoLedgerFields) -> bool {
@@ -214,7 +214,7 @@ impl CheckpointStore for DynamoDestinationTables {
     ) -> Result<Option<ClaimedLane<DynamoLaneWriter>>> {
         self.pipeline.get_or_init(|| claim.pipeline.clone());
         let id = self.id().clone();
-        claim::claim(&self.access, claim, &takeover, stored, id, holder.flatten()).await
+        lane_claim::claim(&self.access, claim, &takeover, stored, id, holder.flatten()).await
     }
 
     async fn keepalive(
@@ -223,7 +223,7 @@ impl CheckpointStore for DynamoDestinationTables {
         lane: u16,
         stored: &StoredPipelineRecords<DynamoLedgerFields>,
     ) -> Result<()> {
-        claim::keepalive(&self.access, pipeline, lane, stored).await
+        lane_claim::keepalive(&self.access, pipeline, lane, stored).await
     }
 
     async fn forget(
@@ -231,7 +231,7 @@ impl CheckpointStore for DynamoDestinationTables {
         pipeline: &PipelineId,
         stored: &StoredPipelineRecords<DynamoLedgerFields>,
     ) -> Result<bool> {
-        claim::forget(&self.access, pipeline, stored).await
+        lane_claim::forget(&self.access, pipeline, stored).await
     }
 
     async fn create_tables(&self, tables: &[Arc<SourceTable>]) -> Result<()> {
@@ -246,7 +246,7 @@ impl CheckpointStore for DynamoDestinationTables {
             )
             .await?;
             if let Some(pipeline) = self.pipeline.get() {
-                claim::note_table(&self.access, pipeline, &id).await?;
+                lane_claim::note_table(&self.access, pipeline, &id).await?;
             }
         }
         self.refuse_if_smaller(known)

@@ -20,7 +20,7 @@ use tokio::time::Instant;
 use crate::connect::DynamoTableClient;
 use crate::options::DynamoCaptureSetting;
 use crate::stream::{self, DynamoStreamsClient, SharedStreamState};
-use crate::{DynamoStore, cost, describe_table};
+use crate::{DynamoStore, cost_estimate, describe_table};
 
 /// A source that is one DynamoDB table.
 pub struct DynamoSource {
@@ -111,8 +111,13 @@ impl Source for DynamoSource {
             return self.passes.tail(from, pool);
         }
         Box::pin(async move {
-            let tail =
-                Box::pin(stream::tail::open(&self.streams, &self.shared, from, pool)).await?;
+            let tail = Box::pin(stream::change_stream::open(
+                &self.streams,
+                &self.shared,
+                from,
+                pool,
+            ))
+            .await?;
             Ok(Box::new(tail) as Box<dyn ChangeStream>)
         })
     }
@@ -178,7 +183,7 @@ impl PolledStore for PolledDynamoTable {
     }
 
     fn pace(&self, bytes: u64, took: Duration) -> PollingInterval {
-        cost::pace(
+        cost_estimate::pace(
             self.access.options(),
             self.access.reads().units(),
             bytes,

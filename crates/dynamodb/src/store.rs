@@ -19,14 +19,14 @@ use driftless_core::store::{RowStore, ScanRange, between, bounds};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::body::ItemAttributes;
 use crate::connect::DynamoTableClient;
 use crate::key_codec::{
     DynamoKeyCodec, {self},
 };
 use crate::options::DynamoPipelineSide;
 use crate::read_items::DynamoItemReader;
-use crate::table_shape::{DynamoTableDefinition, PATH};
+use crate::row_body::ItemAttributes;
+use crate::table_definition::{DynamoTableDefinition, PATH};
 use crate::{create_tables, describe_table};
 
 /// LIMIT: the most ranges into which a table is divided, even if the caller wants more.

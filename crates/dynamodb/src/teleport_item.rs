@@ -9,10 +9,10 @@ use aws_sdk_dynamodb::types::AttributeValue;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{BackendItem, UnixMicros};
 
-use crate::body::{
+use crate::canonical_number;
+use crate::row_body::{
     DynamoAttributeRef, ItemAttributes, {self},
 };
-use crate::canonical_number;
 
 /// The attribute that holds the value.
 pub const VALUE: &str = "Value";
@@ -40,7 +40,7 @@ impl<'a> TeleportItemRef<'a> {
     pub fn of(bytes: &'a [u8]) -> Result<Self> {
         let mut view = Self::default();
         let mut readable = true;
-        body::each(bytes, |name, value| match (name, value) {
+        row_body::each(bytes, |name, value| match (name, value) {
             (VALUE, DynamoAttributeRef::B(value)) => view.value = value,
             (VALUE, DynamoAttributeRef::S(value)) => view.value = value.as_bytes(),
             (REVISION, DynamoAttributeRef::S(revision)) => view.revision = revision,
@@ -78,7 +78,7 @@ pub(crate) fn expired_on(attribute: &str, bytes: &[u8], now: UnixMicros) -> Resu
 /// Reads the TTL attribute `attribute` from the body `bytes`. Returns the expiry time in seconds since the Unix epoch.
 pub(crate) fn expiry_on(attribute: &str, bytes: &[u8]) -> Result<Option<i64>> {
     let mut expiry = None;
-    body::each(bytes, |name, value| {
+    row_body::each(bytes, |name, value| {
         if let (true, DynamoAttributeRef::N(text)) = (name == attribute, value) {
             expiry = canonical_number::seconds(text);
         }
@@ -115,7 +115,7 @@ pub fn from_item(item: &BackendItem, at: UnixMicros, out: &mut Vec<u8>) -> Resul
             AttributeValue::S(String::from_utf8_lossy(&item.revision).into_owned()),
         );
     }
-    body::encode(&all, &[], out)
+    row_body::encode(&all, &[], out)
 }
 
 /// Whether the table can store `revision` unchanged, which requires valid UTF-8.
@@ -125,9 +125,9 @@ pub(crate) fn can_store(revision: &[u8]) -> bool {
 
 /// Appends the body `bytes` to `out`, with `value` instead of the item's value.
 pub(crate) fn with_value(bytes: &[u8], value: &[u8], out: &mut Vec<u8>) -> Result<()> {
-    let mut all = body::decode(bytes)?;
+    let mut all = row_body::decode(bytes)?;
     all.insert(VALUE.to_owned(), AttributeValue::B(Blob::new(value)));
-    body::encode(&all, &[], out)
+    row_body::encode(&all, &[], out)
 }
 
 #[cfg(test)]
@@ -142,7 +142,7 @@ mod tests {
             .map(|(name, value)| ((*name).to_owned(), value.clone()))
             .collect();
         let mut out = Vec::new();
-        body::encode(&all, &[], &mut out).unwrap();
+        row_body::encode(&all, &[], &mut out).unwrap();
         out
     }
 
@@ -203,7 +203,7 @@ mod tests {
         };
         let mut out = Vec::new();
         from_item(&item, 1_775_044_800_999_999, &mut out).unwrap();
-        let all = body::decode(&out).unwrap();
+        let all = row_body::decode(&out).unwrap();
         assert_eq!(all["Expires"], n(E + 1), "an expiry must be rounded up");
         assert_eq!(all["Timestamp"], n(1_775_044_800));
         assert_eq!(all["Revision"], AttributeValue::S("17".into()));
@@ -216,7 +216,7 @@ mod tests {
             };
             let mut out = Vec::new();
             from_item(&item, 0, &mut out).unwrap();
-            let mut names: Vec<_> = body::decode(&out).unwrap().into_keys().collect();
+            let mut names: Vec<_> = row_body::decode(&out).unwrap().into_keys().collect();
             names.sort();
             assert_eq!(
                 names,

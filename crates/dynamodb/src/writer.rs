@@ -20,18 +20,18 @@ use driftless_core::backoff::RetryBackoff;
 use driftless_core::conditional_sink::{CommitResponse, LaneCommitSender};
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{Checkpoint, LaneClaim, LaneCommit, LaneRecord, PartitionId};
-use driftless_core::timing::wall_clock;
+use driftless_core::timing_settings::wall_clock;
 use tokio::time::{Instant, sleep_until};
 
-use crate::body::ItemAttributes;
+use crate::checkpoint_records::{
+    CheckpointPositionWrites, n, {self},
+};
 use crate::conditional_update::ConditionalUpdate;
 use crate::connect::{DynamoTableClient, is_transient};
 use crate::errors::{DynamoErrorCause, IndexMismatch, cause, of_cause, of_reason};
 use crate::key_codec::DynamoKeyCodec;
-use crate::ledger::{
-    CheckpointPositionWrites, n, {self},
-};
-use crate::transaction::{
+use crate::row_body::ItemAttributes;
+use crate::transaction_builder::{
     ACTIONS, CoalescedItemChanges, incomplete, {self},
 };
 
@@ -55,7 +55,7 @@ pub struct DynamoLaneWriter {
     pipeline: String,
     /// The sort key of the lane's record.
     lane: String,
-    /// The name of the lane's generation (division), see [`super::ledger`]. Part of the sort key of each lane record.
+    /// The name of the lane's generation (division), see [`super::checkpoint_records`]. Part of the sort key of each lane record.
     division: String,
     number: u16,
     epoch: u64,
@@ -72,7 +72,7 @@ pub struct CommittedPositions {
 
 impl CommittedPositions {
     /// Returns the positions in the record of a lane that was just claimed.
-    pub fn of(record: &LaneRecord, lane: &ledger::DynamoLaneRecord) -> Self {
+    pub fn of(record: &LaneRecord, lane: &checkpoint_records::DynamoLaneRecord) -> Self {
         let checkpoint = record.checkpoint.clone();
         let ahead = lane.ahead.keys().cloned().collect();
         Self {
@@ -101,7 +101,7 @@ impl LaneCommitSender for DynamoLaneWriter {
                 .cloned(),
         );
         let room = ACTIONS.saturating_sub(1 + commit.changes.len());
-        let writes = ledger::writes(&checkpoint, &mut ahead, room);
+        let writes = checkpoint_records::writes(&checkpoint, &mut ahead, room);
         CommittedPositions {
             checkpoint,
             ahead,
@@ -127,17 +127,17 @@ impl LaneCommitSender for DynamoLaneWriter {
             }
         }
         let ours = &self.access.options().checkpoints;
-        let mut lane = ConditionalUpdate::of(ledger::key(&self.pipeline, &self.lane));
+        let mut lane = ConditionalUpdate::of(checkpoint_records::key(&self.pipeline, &self.lane));
         lane.set("Number", n(commit.number));
-        lane.set("Ahead", ledger::ahead(&writes.ahead));
+        lane.set("Ahead", checkpoint_records::ahead(&writes.ahead));
         lane.require("Number", n(before));
         lane.require("Epoch", n(self.epoch));
         let mut actions = vec![lane.action(ours)?];
         for (slot, inside) in &writes.slots {
-            let record = ledger::at(&self.division, self.number, *slot);
-            actions.push(transaction::put(
+            let record = checkpoint_records::at(&self.division, self.number, *slot);
+            actions.push(transaction_builder::put(
                 ours,
-                ledger::positions(&self.pipeline, &record, inside),
+                checkpoint_records::positions(&self.pipeline, &record, inside),
             )?);
         }
         let head = actions.len();
@@ -158,7 +158,7 @@ impl LaneCommitSender for DynamoLaneWriter {
                 .get_item()
                 .table_name(&self.access.options().checkpoints);
             request
-                .set_key(Some(ledger::key(&self.pipeline, &self.lane)))
+                .set_key(Some(checkpoint_records::key(&self.pipeline, &self.lane)))
                 .consistent_read(true)
                 .send()
         };
@@ -173,7 +173,7 @@ impl DynamoLaneWriter {
     /// Creates the writer of a lane that was just claimed.
     pub fn new(access: &DynamoTableClient, claim: &LaneClaim, division: &str, epoch: u64) -> Self {
         let pipeline = claim.pipeline.as_str().to_owned();
-        let lane = ledger::lane(division, claim.lane);
+        let lane = checkpoint_records::lane(division, claim.lane);
         Self {
             access: access.clone(),
             pipeline,
@@ -187,7 +187,7 @@ impl DynamoLaneWriter {
     /// Decodes the lane's record `item`. Returns whether this writer still owns the lane and, if so, the number of the
     /// lane's last commit.
     fn read(&self, item: &ItemAttributes) -> Result<CommitResponse> {
-        let lane = ledger::DynamoLaneRecord::read(item)?;
+        let lane = checkpoint_records::DynamoLaneRecord::read(item)?;
         Ok(if lane.epoch == self.epoch {
             CommitResponse::At(lane.number)
         } else {
@@ -209,7 +209,7 @@ impl DynamoLaneWriter {
             }
             let check = ConditionCheck::builder()
                 .table_name(&self.access.options().checkpoints)
-                .set_key(Some(ledger::key(&self.pipeline, &self.lane)))
+                .set_key(Some(checkpoint_records::key(&self.pipeline, &self.lane)))
                 .condition_expression("#number = :before AND #epoch = :epoch")
                 .expression_attribute_names("#epoch", "Epoch")
                 .expression_attribute_names("#number", "Number")
@@ -222,7 +222,7 @@ impl DynamoLaneWriter {
                 .map_err(|_| incomplete())?;
             let mut actions = vec![TransactWriteItem::builder().condition_check(check).build()];
             for key in found {
-                actions.push(transaction::delete(self.access.table(), key)?);
+                actions.push(transaction_builder::delete(self.access.table(), key)?);
             }
             let answer = self.transact(actions, &|_| "a deletion".to_owned()).await?;
             if answer != CommitResponse::Applied {
@@ -302,11 +302,11 @@ impl DynamoLaneWriter {
                 let wanted = error
                     .as_service_error()
                     .and_then(|error| IndexMismatch::read(error.message()?));
-                let at = wanted
-                    .as_ref()
-                    .and_then(|wanted| transaction::refused(&actions, self.access.table(), wanted));
+                let at = wanted.as_ref().and_then(|wanted| {
+                    transaction_builder::refused(&actions, self.access.table(), wanted)
+                });
                 let item = at.map_or_else(|| "an item of this commit".to_owned(), name);
-                return Err(transaction::index_mismatch(&item, wanted.as_ref()));
+                return Err(transaction_builder::index_mismatch(&item, wanted.as_ref()));
             }
             if found == DynamoErrorCause::Throttled {
                 self.access
@@ -351,7 +351,10 @@ impl DynamoLaneWriter {
                 }
                 DynamoErrorCause::IndexMismatch => {
                     let wanted = reason.message().and_then(IndexMismatch::read);
-                    return Err(transaction::index_mismatch(&name(index), wanted.as_ref()));
+                    return Err(transaction_builder::index_mismatch(
+                        &name(index),
+                        wanted.as_ref(),
+                    ));
                 }
                 cause if is_transient(cause) => later = cause,
                 cause => return Err(of_cause(&format!("write {}", name(index)), cause)),

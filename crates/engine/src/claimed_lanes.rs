@@ -16,26 +16,26 @@ use driftless_core::model::{
 };
 use driftless_core::sink::SinkWriter;
 use driftless_core::source::{BoxedFuture, CaptureMethod};
-use driftless_core::telemetry::waits::waiting;
+use driftless_core::telemetry::wait_registry::waiting;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 
-use crate::flow::dispatcher::LaneDispatcher;
+use crate::engine_status::{BackendRequestKind, PipelinePhase};
+use crate::flow::commit_frontier::CommitFrontier;
 use crate::flow::ended_partitions::EndedPartitions;
-use crate::flow::frontier::CommitFrontier;
-use crate::flow::guard_monitor::LiveClusterMonitor;
+use crate::flow::lane_dispatcher::LaneDispatcher;
+use crate::flow::live_cluster_monitor::LiveClusterMonitor;
 use crate::lane::LaneStateMachine;
-use crate::lane::append_only::AppendOnlyFilter;
-use crate::lane::keepalive::LaneKeepalive;
-use crate::lane::patches::{PartialUpdateResolver, StagedKeySet};
-use crate::lane::progress::LaneProgress;
-use crate::lane::queue::{LaneQueueReceiver, inbox};
-use crate::lane::runner::{LaneRunner, LaneSignals};
+use crate::lane::append_only_filter::AppendOnlyFilter;
+use crate::lane::lane_keepalive::LaneKeepalive;
+use crate::lane::lane_progress::LaneProgress;
+use crate::lane::lane_queue::{LaneQueueReceiver, inbox};
+use crate::lane::lane_runner::{LaneRunner, LaneSignals};
+use crate::lane::partial_updates::{PartialUpdateResolver, StagedKeySet};
 use crate::pipeline::EnginePipeline;
 use crate::replication_mode::ReplicationMode;
-use crate::status::{BackendRequestKind, PipelinePhase};
 use crate::status_reason::StatusReason;
-use crate::{gauges, preflight};
+use crate::{pipeline_gauges, preflight};
 
 pub(crate) const TABLES: &str = "the source to describe its tables";
 pub(crate) const PREPARE: &str = "the destination to create its tables";
@@ -49,7 +49,7 @@ pub(crate) struct ClaimedLanes<'a> {
     pub(crate) signals: LaneSignals,
     pub(crate) pool: BatchPool,
     pub(crate) foreign: bool,
-    pub(crate) gauges: gauges::PipelineGauges,
+    pub(crate) gauges: pipeline_gauges::PipelineGauges,
     pub(crate) ended: EndedPartitions,
     /// The epoch under which each lane was claimed.
     pub(crate) epochs: Vec<u64>,
@@ -155,7 +155,7 @@ impl<'a> ClaimedLanes<'a> {
         let ended = EndedPartitions::recover(&mut checkpoints);
         let epochs: Vec<_> = claimed.iter().map(|(record, _)| record.epoch).collect();
         let epoch = epochs.iter().copied().max().unwrap_or(0);
-        gauges::claimed(settings.id.as_str(), epoch);
+        pipeline_gauges::claimed(settings.id.as_str(), epoch);
         let before = record
             .iter()
             .flat_map(|record| &record.lanes)
@@ -197,7 +197,7 @@ impl<'a> ClaimedLanes<'a> {
             signals,
             pool,
             foreign,
-            gauges: gauges::PipelineGauges::new(settings.id.as_str()),
+            gauges: pipeline_gauges::PipelineGauges::new(settings.id.as_str()),
             ended,
             epochs,
             watch: LiveClusterMonitor::new(
@@ -231,7 +231,11 @@ impl<'a> ClaimedLanes<'a> {
         lane.shows_life = number == 0;
         lane.coalescer.append_only.clone_from(&pipeline.append_only);
         LaneRunner {
-            report: gauges::LaneCommitReporter::new(id.as_str(), number, pipeline.status.clone()),
+            report: pipeline_gauges::LaneCommitReporter::new(
+                id.as_str(),
+                number,
+                pipeline.status.clone(),
+            ),
             lane,
             writer,
             inbox,
@@ -424,7 +428,7 @@ impl<'a> ClaimedLanes<'a> {
             status.lag = (!status.head.is_empty()).then_some(lag + status.delay);
             status.clone()
         });
-        gauges::status(&self.gauges, &status);
+        pipeline_gauges::status(&self.gauges, &status);
     }
 
     /// Handles the result of a request for the source's head. An error usually ends the session. But the session
@@ -439,7 +443,7 @@ impl<'a> ClaimedLanes<'a> {
         let limit = self.pipeline.silence_limit();
         let away = self.pipeline.status.lag().silence(now, limit);
         if !away.is_zero() {
-            gauges::answers_again(self.pipeline.settings.id.as_str(), "source", away);
+            pipeline_gauges::answers_again(self.pipeline.settings.id.as_str(), "source", away);
         }
         self.pipeline
             .status

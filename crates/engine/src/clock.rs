@@ -34,7 +34,7 @@ impl Clock for RealClock {
     }
 
     fn wall(&self) -> UnixMicros {
-        driftless_core::timing::wall_clock()
+        driftless_core::timing_settings::wall_clock()
     }
 
     fn sleep(&self, pause: Duration) -> BoxFuture<'static, ()> {

@@ -12,26 +12,26 @@
 //! - A *walk* reads one store from end to end, in ranges of keys.
 //! - An *entry* is an entry that the engine adds to a checkpoint, such as "the first copy is complete".
 //!
-//! Of driftless, this crate uses only `driftless-core`. Start at `supervisor.rs`.
+//! Of driftless, this crate uses only `driftless-core`. Start at `pipeline_supervisor.rs`.
 #![warn(unreachable_pub)]
 
-pub mod admission;
-pub mod brake;
 mod claimed_lanes;
 pub mod clock;
+pub mod damage_brake;
 pub mod diff;
+pub mod engine_status;
 mod flow;
-pub mod gauges;
 mod key_hash;
 pub mod lane;
-mod passive_watcher;
 pub mod phase;
 pub mod pipeline;
+pub mod pipeline_gauges;
+mod pipeline_supervisor;
 pub mod preflight;
 pub mod replication_mode;
-pub mod retry;
-mod session;
+mod replication_session;
+pub mod retry_policy;
 pub mod session_plan;
-pub mod status;
 pub mod status_reason;
-mod supervisor;
+mod takeover_watcher;
+pub mod write_admission;

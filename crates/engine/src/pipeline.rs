@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use driftless_core::append_only::AppendOnlyPolicy;
+use driftless_core::append_only_policy::AppendOnlyPolicy;
 use driftless_core::control_record::ControlRecordStore;
 use driftless_core::convert::RowConverter;
 use driftless_core::damage_policy::DamagePolicy;
@@ -15,18 +15,18 @@ use driftless_core::model::{
 use driftless_core::sink::Sink;
 use driftless_core::source::{BoxedFuture, CaptureMethod, PollingCaptureProfile, Source};
 use driftless_core::store::RowStore;
-use driftless_core::timing::TimingSettings;
+use driftless_core::timing_settings::TimingSettings;
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 
-use crate::admission::{Overrides, WriteRefusal, admit};
-use crate::brake::DeletionThreshold;
 use crate::clock::Clock;
+use crate::damage_brake::DeletionThreshold;
 use crate::diff::comparison_counts::ComparisonCounts;
-use crate::lane::executor::LaneExecutor;
-use crate::lane::runner::unless_stopped;
+use crate::engine_status::EngineStatusHandle;
+use crate::lane::lane_executor::LaneExecutor;
+use crate::lane::lane_runner::unless_stopped;
 use crate::replication_mode::ReplicationMode;
-use crate::status::EngineStatusHandle;
+use crate::write_admission::{Overrides, WriteRefusal, admit};
 
 /// A request to a running pipeline: compare both sides and write the differences. The pipeline sends the result through
 /// this channel.

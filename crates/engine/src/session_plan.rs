@@ -9,7 +9,7 @@ use driftless_core::model::{
     Checkpoint, CheckpointMarker, FullScanId, PartitionId, Position, StoreItemCounts, commit_time,
 };
 
-use crate::diff::key_digest::KeySetDigest;
+use crate::diff::key_set_digest::KeySetDigest;
 
 /// The first step of a session.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -1,6 +1,6 @@
 //! Why a pipeline is in its state. A program decides by these values, and never by the sentences made from them.
 
-use driftless_core::append_only::TamperAlarm;
+use driftless_core::append_only_policy::TamperAlarm;
 use driftless_core::model::{BrakeHold, DetectedDamage};
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};

@@ -10,7 +10,7 @@ use driftless_core::convert::{
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{BackendItem, DataLayout, RowChange, UnixMicros};
 
-use crate::body::{
+use crate::row_body::{
     EtcdRowBody, {self},
 };
 use crate::transaction_limits::stored;
@@ -21,7 +21,7 @@ pub(crate) struct EtcdItemCodec(pub(crate) ItemSizeLimit);
 
 impl ItemCodec for EtcdItemCodec {
     fn item(&self, row: RowChange<'_>) -> Result<BackendItem> {
-        body::to_item(row.body)
+        row_body::to_item(row.body)
     }
 
     fn encode(
@@ -31,7 +31,7 @@ impl ItemCodec for EtcdItemCodec {
         _: UnixMicros,
         out: &mut Vec<u8>,
     ) -> Result<()> {
-        body::from_item(item, out);
+        row_body::from_item(item, out);
         Ok(())
     }
 
@@ -40,7 +40,7 @@ impl ItemCodec for EtcdItemCodec {
     }
 
     fn same(&self, source: RowChange<'_>, sink: RowChange<'_>) -> Result<bool> {
-        body::same(source.body, sink.body)
+        row_body::same(source.body, sink.body)
     }
 
     fn fill(&self, _: RowChange<'_>, _: RowChange<'_>, _: &mut Vec<u8>) -> Result<bool> {
@@ -52,7 +52,7 @@ impl ItemCodec for EtcdItemCodec {
     }
 
     fn slack(&self) -> i128 {
-        body::SLACK
+        row_body::SLACK
     }
 
     fn may_leave_out(&self, _: RowChange<'_>) -> bool {
@@ -70,7 +70,7 @@ impl ItemCodec for EtcdItemCodec {
     }
 
     fn expiry_lag(&self, row: RowChange<'_>) -> Result<i128> {
-        EtcdRowBody::decode(row.body).map(|body| body::renewal_slack(body.granted))
+        EtcdRowBody::decode(row.body).map(|body| row_body::renewal_slack(body.granted))
     }
 
     fn holds_revision(&self, _: &[u8]) -> bool {
@@ -96,7 +96,7 @@ impl ItemBodyEditor for EtcdItemCodec {
     ) -> Result<bool> {
         // The body does not contain the key, so a new key does not change it.
         value.map_or(Ok(false), |value| {
-            body::with_value(row.body, value, out).map(|()| true)
+            row_body::with_value(row.body, value, out).map(|()| true)
         })
     }
 }
@@ -124,7 +124,7 @@ impl RowConverter for RawEtcdConverter {
     }
 
     fn same(&self, source: RowChange<'_>, sink: RowChange<'_>) -> Result<bool> {
-        body::same(source.body, sink.body)
+        row_body::same(source.body, sink.body)
     }
 
     fn expired(&self, row: RowChange<'_>, from_sink: bool, now: UnixMicros) -> Result<bool> {

@@ -14,7 +14,8 @@ use crate::errors::{EtcdErrorCause, cause};
 use crate::read_rows::EtcdRowReader;
 use crate::settings::EtcdSettings;
 use crate::{
-    EtcdCluster, EtcdOptions, EtcdPipelineSide, EtcdSink, EtcdSource, EtcdStore, check, position,
+    EtcdCluster, EtcdOptions, EtcdPipelineSide, EtcdSink, EtcdSource, EtcdStore, preflight_checks,
+    revision_position,
 };
 
 pub(crate) fn source(
@@ -171,7 +172,8 @@ impl BackendInspector for EtcdInspector {
                     "etcd has a new cluster id, as after `snapshot restore`".to_owned(),
                 ));
             }
-            let reached = position::revision(reached.get(&position::partition(cluster)))?;
+            let reached =
+                revision_position::revision(reached.get(&revision_position::partition(cluster)))?;
             Ok((newest < reached)
                 .then(|| format!("etcd is at revision {newest}, and the replica at {reached}")))
         })
@@ -188,13 +190,13 @@ impl BackendInspector for EtcdInspector {
         Box::pin(async move {
             let reader = EtcdRowReader::new(&self.cluster);
             let (cluster, newest) = reader.newest().await?;
-            let source = position::reached(reached)?;
+            let source = revision_position::reached(reached)?;
             let last = source.unwrap_or(0);
             match reader
                 .probe_revision(ATTEMPT, last.saturating_add(MARGIN))
                 .await?
             {
-                _ if reached.names(&position::partition(cluster)) => return Ok(None),
+                _ if reached.names(&revision_position::partition(cluster)) => return Ok(None),
                 Err(error) if cause(&error) == EtcdErrorCause::Compacted => return Ok(None),
                 Err(error) if cause(&error) != EtcdErrorCause::Future => {
                     return Err(self.cluster.translate_error(ATTEMPT, &error));
@@ -230,6 +232,6 @@ impl BackendInspector for EtcdInspector {
     }
 
     fn findings(&self) -> BoxedFuture<'_, Vec<CheckFinding>> {
-        Box::pin(async { Ok(Box::pin(check::look(self.cluster.options())).await) })
+        Box::pin(async { Ok(Box::pin(preflight_checks::look(self.cluster.options())).await) })
     }
 }

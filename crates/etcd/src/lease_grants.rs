@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use driftless_core::error::Result;
 use driftless_core::model::UnixMicros;
-use driftless_core::timing::wall_clock;
+use driftless_core::timing_settings::wall_clock;
 use futures_util::stream::{
     StreamExt as _, TryStreamExt as _, {self},
 };
@@ -23,7 +23,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::connect::EtcdCluster;
-use crate::connect::lease::SECOND;
+use crate::connect::lease_expiry_reader::SECOND;
 
 /// LIMIT: the length of a bucket in seconds. A longer bucket needs fewer leases, but makes its keys expire later. With
 /// five seconds, a dozen leases cover all heartbeats that Teleport writes in a minute.

@@ -9,14 +9,14 @@ use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use driftless_core::error::Result;
-use driftless_core::timing::wall_clock;
+use driftless_core::timing_settings::wall_clock;
 use etcd_client::{Compare, CompareOp, LeaseTimeToLiveOptions, PutOptions, Txn, TxnOp};
 use futures_util::stream::{
     StreamExt as _, TryStreamExt as _, {self},
 };
 
 use crate::connect::EtcdCluster;
-use crate::connect::lease::left;
+use crate::connect::lease_expiry_reader::left;
 use crate::lease_grants::{ExpiryBucket, LeaseGrantCache};
 
 /// LIMIT: concurrent lease checks. Kept low, so that the repair does not slow the cluster down.

@@ -9,7 +9,7 @@
 //! | `version` | which watch defects a server's version has; pure |
 //! | `errors` | translates every error of the client library |
 //! | `tls`, `connect` | certificates, users, and one shared connection that moves to another peer when it is lost |
-//! | `connect::lease` | reads when leases expire, with a rate limit and a cache |
+//! | `connect::lease_expiry_reader` | reads when leases expire, with a rate limit and a cache |
 //! | `read_rows`, `store` | reads the current rows: pages, single keys, ranges |
 //! | `range_split`, `page_bounds` | divides ranges by key count; bounds each page so that the server counts few keys; pure |
 //! | `stream` | follows changes: reads the watch, and asks again for leases, because no watch reports a renewal |
@@ -26,8 +26,7 @@
 //! Of driftless, this crate uses only `driftless-core`. Start at [`REGISTRATION`].
 #![warn(unreachable_pub)]
 
-pub mod body;
-pub mod check;
+mod checkpoint_records;
 mod connect;
 mod convert;
 mod endpoint;
@@ -35,22 +34,23 @@ mod errors;
 mod key_codec;
 mod lease_grants;
 mod lease_repair;
-mod ledger;
 mod options;
 mod page_bounds;
-mod position;
+mod peer_endpoints;
+pub mod preflight_checks;
 mod range_split;
 mod read_rows;
-mod scratch;
+mod revision_position;
+pub mod row_body;
+mod scratch_store;
 mod settings;
 pub mod sink;
 pub mod source;
 mod store;
 mod stream;
-mod tls;
-mod transaction;
+mod transaction_builder;
 mod transaction_limits;
-mod version;
+mod version_defects;
 mod writer;
 
 use std::sync::Arc;

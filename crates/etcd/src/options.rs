@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use driftless_core::model::DataLayout;
-use driftless_core::timing::TimingSettings;
+use driftless_core::timing_settings::TimingSettings;
 
 /// LIMIT: the most watches that read ahead at once. Each may buffer a full HTTP/2 flow-control window of events.
 pub(crate) const AHEAD: usize = 3;

@@ -14,14 +14,14 @@ use etcd_client::proto::{PbKeyValue, PbRangeResponse, PbTxnOpResponse};
 use etcd_client::{Error as ClientError, GetOptions, GetResponse, Txn, TxnOp, TxnResponse};
 use parking_lot::Mutex;
 
-use crate::body;
-use crate::connect::lease::{
+use crate::connect::lease_expiry_reader::{
     LeaseExpiry, LeaseExpiryReader, {self},
 };
 use crate::connect::{EtcdCluster, EtcdResult, MAX_ANSWER};
 use crate::errors::{EtcdErrorCause, cause};
 use crate::key_codec::EtcdKeyCodec;
 use crate::page_bounds::{RangePageResponse, ScanPrefixTracker};
+use crate::row_body;
 
 /// LIMIT: keys of one page. The server builds the whole answer in memory before the client can refuse it as too large.
 /// In the worst case, each value has 1.5 MiB, etcd's default limit. Then one page takes 750 MiB of the server's memory.
@@ -328,9 +328,9 @@ impl EtcdRowReader {
         let (expires, granted) = match ends.get(&row.lease) {
             _ if row.lease == 0 => (None, 0),
             Some(LeaseExpiry::At(at, granted)) => (Some(*at), *granted),
-            Some(LeaseExpiry::Gone) | None => (Some(lease::imminent_end()), 0),
+            Some(LeaseExpiry::Gone) | None => (Some(lease_expiry_reader::imminent_end()), 0),
         };
-        body::begin(expires, row.mod_revision, granted, out);
+        row_body::begin(expires, row.mod_revision, granted, out);
         Ok(self.keys.value(&row.value, out))
     }
 

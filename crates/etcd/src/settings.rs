@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use driftless_core::convert::columns::{ColumnReader, ItemColumns};
+use driftless_core::convert::column_reader::{ColumnReader, ItemColumns};
 use driftless_core::endpoint::{
     BackendRegistration, EndpointSettings, PipelineOptions, PipelineSide, SinkEndpoint,
     SourceCharacteristics, SourceEndpoint, settings_of,
@@ -19,7 +19,7 @@ use serde_json::Value;
 
 use crate::connect::RecentEtcdConnection;
 use crate::key_codec::{overlap, span};
-use crate::{EtcdOptions, EtcdPipelineSide, body, endpoint};
+use crate::{EtcdOptions, EtcdPipelineSide, endpoint, row_body};
 
 /// The settings of one side.
 #[derive(Clone, Debug)]
@@ -120,7 +120,7 @@ impl EndpointSettings for EtcdSettings {
     }
 
     fn columns(&self) -> Option<Arc<dyn ColumnReader>> {
-        Some(Arc::new(ItemColumns(body::to_item)))
+        Some(Arc::new(ItemColumns(row_body::to_item)))
     }
 
     fn equals(&self, other: &dyn EndpointSettings) -> bool {

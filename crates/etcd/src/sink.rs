@@ -2,7 +2,7 @@
 //! [`driftless_core::conditional_sink`] decides how a record must change.
 //!
 //! Nothing is created before the first claim: a prefix needs no preparation, and etcd has no tables. A commit writes
-//! data and positions in one transaction; `super::ledger` describes the conditions of that transaction. If a source
+//! data and positions in one transaction; `super::checkpoint_records` describes the conditions of that transaction. If a source
 //! transaction is larger than the cluster accepts, several commits write it, each with its position.
 
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use driftless_core::conditional_sink::{
 use driftless_core::control_record::{ControlRecord, ControlRecordStore};
 use driftless_core::convert::ItemSizeLimit;
 use driftless_core::error::{Error, ErrorKind, Result};
-use driftless_core::ledger::LaneTakeover;
+use driftless_core::lane_ownership::LaneTakeover;
 use driftless_core::model::{
     DataLayout, LaneClaim, PipelineId, PipelineRecord, SourceTable, versioned_document,
 };
@@ -23,13 +23,13 @@ use driftless_core::source::BoxedFuture;
 use driftless_lifecycle::SiteRecord;
 use etcd_client::{Compare, CompareOp, DeleteOptions, GetOptions, Txn, TxnOp};
 
+use crate::checkpoint_records::{
+    EtcdLaneRecord, EtcdLedgerFields, LaneRecordKeys, PipelineRecordKeys, SLOTS, {self},
+};
 use crate::connect::EtcdCluster;
 use crate::key_codec::{EtcdKeyCodec, overlap, span};
 use crate::lease_grants::LeaseGrantCache;
 use crate::lease_repair::LeaseRepairRaftTerm;
-use crate::ledger::{
-    EtcdLaneRecord, EtcdLedgerFields, LaneRecordKeys, PipelineRecordKeys, SLOTS, {self},
-};
 use crate::read_rows::ranges;
 use crate::transaction_limits::{MeasuredTransactionLimits, limits};
 use crate::writer::EtcdLaneWriter;
@@ -69,7 +69,7 @@ impl EtcdDestinationPrefix {
     /// the control record of this prefix.
     async fn refuse_promoted_overlap(&self) -> Result<()> {
         let options = self.cluster.options();
-        let root = ledger::control("");
+        let root = checkpoint_records::control("");
         let all = self.cluster.ask("read the control records", |live| {
             live.get(root.clone(), GetOptions::new().with_prefix())
         });
@@ -157,7 +157,10 @@ impl CheckpointStore for EtcdDestinationPrefix {
     async fn neighbours(&self, pipeline: &PipelineId) -> Result<NeighbourPipelines<i64>> {
         let attempt = "read the records of all pipelines";
         let asked = self.cluster.ask(attempt, |live| {
-            live.get(ledger::pipelines(), GetOptions::new().with_prefix())
+            live.get(
+                checkpoint_records::pipelines(),
+                GetOptions::new().with_prefix(),
+            )
         });
         let answer = asked.await?;
         let proof = answer
@@ -179,7 +182,7 @@ impl CheckpointStore for EtcdDestinationPrefix {
             if overlap(&here, &span(layout, &other.target)) {
                 let name = row
                     .key
-                    .strip_prefix(&ledger::pipelines()[..])
+                    .strip_prefix(&checkpoint_records::pipelines()[..])
                     .unwrap_or_default();
                 pipelines.push((
                     percent_encoding::percent_decode(name)
@@ -236,7 +239,7 @@ impl CheckpointStore for EtcdDestinationPrefix {
             .when([Compare::value(
                 names.epoch(),
                 CompareOp::Equal,
-                ledger::text(found.epoch),
+                checkpoint_records::text(found.epoch),
             )])
             .and_then([TxnOp::put(
                 names.keepalive(),
@@ -300,7 +303,12 @@ fn claim_txn(
     }];
     // This condition holds only if no pipeline was created or claimed after `revision`.
     let unchanged = |revision| {
-        Compare::mod_revision(ledger::pipelines(), CompareOp::Less, revision + 1).with_prefix()
+        Compare::mod_revision(
+            checkpoint_records::pipelines(),
+            CompareOp::Less,
+            revision + 1,
+        )
+        .with_prefix()
     };
     compares.extend(alone.map(unchanged));
     if let Some((known, number)) = known.zip(claim.seen_commit)
@@ -314,7 +322,7 @@ fn claim_txn(
         compares.push(Compare::value(
             idle.number(),
             CompareOp::Equal,
-            ledger::text(number),
+            checkpoint_records::text(number),
         ));
     }
     let mut ops = vec![TxnOp::put(
@@ -332,14 +340,14 @@ fn claim_txn(
     }
     ops.push(TxnOp::put(
         lane.epoch(),
-        ledger::text(takeover.lane.epoch),
+        checkpoint_records::text(takeover.lane.epoch),
         None,
     ));
     if takeover.creates {
-        ops.push(TxnOp::put(lane.number(), ledger::text(0), None));
+        ops.push(TxnOp::put(lane.number(), checkpoint_records::text(0), None));
         for slot in 0..SLOTS {
             ops.extend(
-                ledger::slot(&takeover.lane.checkpoint, slot)?
+                checkpoint_records::slot(&takeover.lane.checkpoint, slot)?
                     .map(|value| TxnOp::put(lane.at(slot), value, None)),
             );
         }
@@ -354,7 +362,7 @@ fn claim_txn(
 impl ControlRecordStore for EtcdCluster {
     fn load(&self) -> BoxedFuture<'_, Option<String>> {
         Box::pin(async {
-            let key = ledger::control(&self.options().prefix);
+            let key = checkpoint_records::control(&self.options().prefix);
             let mut answer = self
                 .ask("read the control record", |live| {
                     live.get(key.clone(), GetOptions::new())
@@ -370,7 +378,7 @@ impl ControlRecordStore for EtcdCluster {
     }
 
     fn swap<'a>(&'a self, seen: Option<&'a str>, new: &'a str) -> BoxedFuture<'a, bool> {
-        let key = ledger::control(&self.options().prefix);
+        let key = checkpoint_records::control(&self.options().prefix);
         let unchanged = match seen {
             Some(seen) => Compare::value(key.clone(), CompareOp::Equal, seen),
             None => Compare::version(key.clone(), CompareOp::Equal, 0),

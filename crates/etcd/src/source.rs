@@ -9,8 +9,8 @@ use driftless_core::source::{
 };
 
 use crate::connect::EtcdCluster;
-use crate::position;
 use crate::read_rows::EtcdRowReader;
+use crate::revision_position;
 use crate::stream::{
     SharedWatchState, {self},
 };
@@ -39,13 +39,15 @@ impl Source for EtcdSource {
             let (cluster, revision) = self.reader.newest().await?;
             self.shared.raise_target(revision);
             self.shared.settled().await;
-            let newest = position::position(revision);
+            let newest = revision_position::position(revision);
             let head = self
                 .shared
                 .delivered()
                 .filter(|delivered| *delivered > newest)
                 .unwrap_or(newest);
-            Ok([(position::partition(cluster), head)].into_iter().collect())
+            Ok([(revision_position::partition(cluster), head)]
+                .into_iter()
+                .collect())
         })
     }
 
@@ -56,11 +58,12 @@ impl Source for EtcdSource {
     fn snapshot_position(&self) -> BoxedFuture<'_, Checkpoint> {
         Box::pin(async {
             let (cluster, revision) = self.reader.newest().await?;
-            Ok(
-                [(position::partition(cluster), position::position(revision))]
-                    .into_iter()
-                    .collect(),
-            )
+            Ok([(
+                revision_position::partition(cluster),
+                revision_position::position(revision),
+            )]
+            .into_iter()
+            .collect())
         })
     }
 
@@ -70,7 +73,7 @@ impl Source for EtcdSource {
         pool: &'a BatchPool,
     ) -> BoxedFuture<'a, Box<dyn ChangeStream>> {
         Box::pin(async move {
-            let tail = stream::tail::open(&self.reader, &self.shared, from, pool).await?;
+            let tail = stream::change_stream::open(&self.reader, &self.shared, from, pool).await?;
             Ok(Box::new(tail) as Box<dyn ChangeStream>)
         })
     }

@@ -10,11 +10,11 @@ use driftless_core::sink::CommitLimits;
 use etcd_client::{Compare, CompareOp, Txn, TxnOp};
 use parking_lot::Mutex;
 
-use crate::connect::EtcdCluster;
-use crate::errors::{EtcdErrorCause, cause};
-use crate::ledger::{
+use crate::checkpoint_records::{
     SLOTS, {self},
 };
+use crate::connect::EtcdCluster;
+use crate::errors::{EtcdErrorCause, cause};
 use crate::options::EtcdOptions;
 
 /// The limits that etcd has by default.
@@ -215,7 +215,7 @@ async fn ops(cluster: &EtcdCluster) -> Result<usize> {
 
 async fn accepts_ops(cluster: &EtcdCluster, count: usize) -> Result<bool> {
     const ATTEMPT: &str = "find out how many operations a transaction may have";
-    let compare = Compare::version(ledger::pipelines(), CompareOp::Equal, 0);
+    let compare = Compare::version(checkpoint_records::pipelines(), CompareOp::Equal, 0);
     match cluster
         .try_ask(ATTEMPT, |live| {
             live.txn(Txn::new().when(vec![compare.clone(); count]))

@@ -8,21 +8,21 @@ use std::sync::Arc;
 use driftless_core::conditional_sink::{CommitResponse, LaneCommitSender};
 use driftless_core::error::{Error, ErrorKind, Result};
 use driftless_core::model::{ChangeOp, Checkpoint, LaneClaim, LaneCommit, PipelineId, shown};
-use driftless_core::timing::wall_clock;
+use driftless_core::timing_settings::wall_clock;
 use etcd_client::{Compare, CompareOp, Error as ClientError, Txn, TxnOp};
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
 
-use crate::body::EtcdRowBody;
+use crate::checkpoint_records::{
+    LaneRecordKeys, {self},
+};
 use crate::errors::{EtcdErrorCause, cause};
 use crate::key_codec::EtcdKeyCodec;
 use crate::lease_repair;
-use crate::ledger::{
-    LaneRecordKeys, {self},
-};
 use crate::read_rows::ranges;
+use crate::row_body::EtcdRowBody;
 use crate::sink::EtcdDestinationPrefix;
-use crate::transaction::CoalescedKeyChanges;
+use crate::transaction_builder::CoalescedKeyChanges;
 use crate::transaction_limits::{TransactionSizeLimit, stored};
 
 /// LIMIT: how many times the writer retries a commit that failed because a lease no longer existed. A new lease lives
@@ -75,7 +75,7 @@ impl EtcdLaneWriter {
         prefix: &Arc<EtcdDestinationPrefix>,
         claim: &LaneClaim,
         names: LaneRecordKeys,
-        found: &ledger::EtcdLaneRecord,
+        found: &checkpoint_records::EtcdLaneRecord,
     ) -> Self {
         let prefix = Arc::clone(prefix);
         let pipeline = claim.pipeline.clone();
@@ -102,13 +102,13 @@ impl EtcdLaneWriter {
         let leases = prefix.grants.leases(&folded.buckets).await?;
         let mut ops = vec![TxnOp::put(
             self.names.number(),
-            ledger::text(commit.number),
+            checkpoint_records::text(commit.number),
             None,
         )];
         let moved = commit.upto.iter().map(|(partition, _)| partition);
-        for slot in ledger::slots(commit.forget.iter().chain(moved)) {
+        for slot in checkpoint_records::slots(commit.forget.iter().chain(moved)) {
             let key = self.names.at(slot);
-            ops.push(match ledger::slot(positions, slot)? {
+            ops.push(match checkpoint_records::slot(positions, slot)? {
                 Some(value) => TxnOp::put(key, value, None),
                 None => TxnOp::delete(key, None),
             });
@@ -163,7 +163,11 @@ impl EtcdLaneWriter {
         let compares = [
             epoch,
             create_revision,
-            Compare::value(self.names.number(), CompareOp::Equal, ledger::text(before)),
+            Compare::value(
+                self.names.number(),
+                CompareOp::Equal,
+                checkpoint_records::text(before),
+            ),
         ];
         let txn = Txn::new().when(compares).and_then(ops).or_else(self.gets());
         let answer = self
@@ -195,7 +199,7 @@ impl EtcdLaneWriter {
         if rows.is_empty() {
             return Ok(CommitResponse::Gone);
         }
-        let lane = ledger::EtcdLaneRecord::read(&self.names, &rows)?;
+        let lane = checkpoint_records::EtcdLaneRecord::read(&self.names, &rows)?;
         let is_ours = (lane.epoch, lane.create_revision) == (self.epoch, self.create_revision);
         Ok(if is_ours {
             CommitResponse::At(lane.number)
@@ -210,7 +214,7 @@ impl EtcdLaneWriter {
             Compare::value(
                 self.names.epoch(),
                 CompareOp::Equal,
-                ledger::text(self.epoch),
+                checkpoint_records::text(self.epoch),
             ),
             Compare::create_revision(self.names.epoch(), CompareOp::Equal, self.create_revision),
         ]

@@ -14,10 +14,10 @@
 //! Of driftless, this crate uses only `driftless-core`. Start at [`REGISTRATION`].
 #![warn(unreachable_pub)]
 
-mod audit;
+mod audit_codec;
 mod endpoint;
-mod line_index;
 mod log_folder;
+mod log_line_index;
 mod settings;
 mod sink;
 mod source;
@@ -40,6 +40,6 @@ pub const REGISTRATION: BackendRegistration = BackendRegistration {
             "cannot read a cluster's state: log files hold only audit events",
         ))
     },
-    raw: Some(|_| Arc::new(audit::LogLineAuditCodec::default())),
-    events: Some(|| Ok(Arc::new(audit::LogLineAuditCodec::default()))),
+    raw: Some(|_| Arc::new(audit_codec::LogLineAuditCodec::default())),
+    events: Some(|| Ok(Arc::new(audit_codec::LogLineAuditCodec::default()))),
 };

@@ -7,14 +7,14 @@ use std::path::Path;
 use std::time::UNIX_EPOCH;
 
 use driftless_core::error::{Error, Result};
-use driftless_core::folder_entry::SymlinkSafePath;
 use driftless_core::source::BoxedFuture;
-use driftless_core::timing::wall_clock;
+use driftless_core::symlink_safe_path::SymlinkSafePath;
+use driftless_core::timing_settings::wall_clock;
 use jiff::civil::{Date, DateTime};
 use rustix::fs::OFlags;
 use twox_hash::XxHash64;
 
-use crate::audit;
+use crate::audit_codec;
 
 /// Ends the names of the files that driftless writes. Those of Teleport begin a second earlier.
 pub(crate) const OWN: &str = ".00:00:01.log";
@@ -80,7 +80,7 @@ pub(crate) fn failed(verb: &'static str, path: impl AsRef<Path>) -> impl Fn(io::
 pub(crate) fn list(root: &Path) -> Result<LogFileListing> {
     let mut found = LogFileListing::default();
     let mut folders = vec![String::new()];
-    let today = audit::day(wall_clock() + SKEW);
+    let today = audit_codec::day(wall_clock() + SKEW);
     while let Some(folder) = folders.pop() {
         let failed = failed("list", root.join(&folder));
         // Read all names before the first size, so that the size of a closed file is final.

@@ -9,7 +9,7 @@ use driftless_core::endpoint::{
 };
 use driftless_core::error::Result;
 use driftless_core::model::{DataLayout, DatasetKind, EventRetention};
-use driftless_core::timing::TimingSettings;
+use driftless_core::timing_settings::TimingSettings;
 use driftless_core::yaml::ConfigSection;
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 

@@ -13,8 +13,7 @@ use std::time::{Duration, Instant};
 use driftless_core::control_record::ControlRecordStore;
 use driftless_core::error::{Error, ErrorKind, Result};
 use driftless_core::failpoint;
-use driftless_core::folder_entry::SymlinkSafePath;
-use driftless_core::ledger::{
+use driftless_core::lane_ownership::{
     CommitSequenceState, LaneTakeover, refuse_if_claimed, refuse_neighbours,
 };
 use driftless_core::model::{
@@ -23,10 +22,11 @@ use driftless_core::model::{
 };
 use driftless_core::sink::{CommitLimits, Sink, SinkWriter};
 use driftless_core::source::BoxedFuture;
+use driftless_core::symlink_safe_path::SymlinkSafePath;
 use rustix::fs::{Access, OFlags};
 use serde::{Deserialize, Serialize};
 
-use crate::audit;
+use crate::audit_codec;
 use crate::log_folder::{OWN, blocking, end_of_lines, failed};
 use crate::store::AuditLogFileStore;
 
@@ -203,7 +203,7 @@ impl AuditLogFileSink {
             .iter()
             .filter(|row| row.op == ChangeOp::Put && seen.insert(row.key))
         {
-            let day = audit::event(row.body).and_then(|event| audit::day(event.time));
+            let day = audit_codec::event(row.body).and_then(|event| audit_codec::day(event.time));
             events.push((
                 day.ok_or_else(|| Error::bug("cannot write to the log: a row is no event"))?,
                 row.body,
@@ -220,7 +220,7 @@ impl AuditLogFileSink {
         };
         let mut days = BTreeMap::<_, Vec<u8>>::new();
         for ((day, line), known) in events.into_iter().zip(self.store.find(since, &ids)?) {
-            if known.is_none_or(|known| !audit::is_same(&known, line)) {
+            if known.is_none_or(|known| !audit_codec::is_same(&known, line)) {
                 days.entry(day)
                     .or_default()
                     .extend(line.iter().chain(b"\n"));

@@ -16,11 +16,11 @@ use driftless_core::model::{
     ChangeBatch, ChangeOp, Checkpoint, PartitionId, Position, PositionDerivation,
 };
 use driftless_core::source::{BoxedFuture, ChangeStream, Source};
-use driftless_core::timing::wall_clock;
+use driftless_core::timing_settings::wall_clock;
 use jiff::civil::Date;
 use tokio::sync::mpsc::Sender;
 
-use crate::audit;
+use crate::audit_codec;
 use crate::log_folder::{self, AuditLogFile, blocking, end_of_lines, fingerprint};
 use crate::store::AuditLogFileStore;
 
@@ -271,7 +271,7 @@ impl LogFileFollower {
                             ChangeOp::Put,
                             false,
                             table,
-                            audit::id(line).as_bytes(),
+                            audit_codec::id(line).as_bytes(),
                             line,
                             now,
                         )

@@ -13,9 +13,9 @@ use driftless_core::store::{RowStore, ScanRange};
 use jiff::civil::Date;
 use parking_lot::Mutex;
 
-use crate::audit;
-use crate::line_index::LogLineIndex;
+use crate::audit_codec;
 use crate::log_folder::{self, AuditLogFile, blocking, failed};
+use crate::log_line_index::LogLineIndex;
 
 #[derive(Clone)]
 pub(crate) struct AuditLogFileStore {
@@ -73,7 +73,7 @@ impl AuditLogFileStore {
                     let cursor = format!("{}+{:015}", file.name, lines.offset);
                     batch.push_scanned(
                         table,
-                        audit::id(&line).as_bytes(),
+                        audit_codec::id(&line).as_bytes(),
                         &line,
                         cursor.as_bytes(),
                     );

@@ -19,8 +19,8 @@ use crate::api::firestore_client::FirestoreClient;
 use crate::api::precondition::ConditionType;
 use crate::api::structured_aggregation_query::{Aggregation, aggregation};
 use crate::api::{self, Document, Write};
-use crate::body::{FirestoreDocumentFields, micros, timestamp};
-use crate::query::FirestoreQuery;
+use crate::query_builder::FirestoreQuery;
+use crate::row_body::{FirestoreDocumentFields, micros, timestamp};
 use crate::settings::{FirestoreOptions, RECORDS};
 
 const SERVICE: &str = "https://firestore.googleapis.com";

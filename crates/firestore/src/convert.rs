@@ -7,7 +7,7 @@ use driftless_core::error::{Error, Result};
 use driftless_core::model::{BackendItem, RowChange, UnixMicros};
 
 use crate::api::value::ValueType::{BytesValue, IntegerValue, StringValue};
-use crate::body::{
+use crate::row_body::{
     CollectionDocumentKind, EXPIRES, FirestoreDocumentFields, LARGEST, LONGEST_KEY, REVISION,
     REVISION_PREFIX, SECOND, VALUE, prefixed,
 };

@@ -14,12 +14,12 @@ use driftless_core::model::{
     CheckFinding, DataLayout, EventRetention, SourceTable, UnverifiedData,
 };
 use driftless_core::source::BoxedFuture;
-use driftless_core::timing::wall_clock;
+use driftless_core::timing_settings::wall_clock;
 use serde_json::Value;
 
-use crate::body::{CollectionDocumentKind, SECOND};
 use crate::connect::FirestoreCollectionClient;
-use crate::query::FirestoreQuery;
+use crate::query_builder::FirestoreQuery;
+use crate::row_body::{CollectionDocumentKind, SECOND};
 use crate::settings::{DEFAULT_DATABASE, FirestoreOptions};
 use crate::sink::FirestoreCheckpointStore;
 use crate::source::FirestoreSource;

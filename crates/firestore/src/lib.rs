@@ -16,15 +16,15 @@
 //! Of driftless, this crate uses only `driftless-core`. Start at [`REGISTRATION`].
 #![warn(unreachable_pub)]
 
-mod audit;
-mod body;
+mod audit_codec;
 mod connect;
 mod convert;
 mod endpoint;
-mod listener;
+mod listen_state_machine;
 #[cfg(test)]
-mod listener_tests;
-mod query;
+mod listen_state_machine_tests;
+mod query_builder;
+mod row_body;
 mod running_listener;
 mod settings;
 mod sink;
@@ -45,6 +45,6 @@ pub const REGISTRATION: BackendRegistration = BackendRegistration {
     aliases: &[],
     read: settings::read,
     codec: |_| Ok(Arc::new(convert::FirestoreItemCodec)),
-    raw: Some(|_| Arc::new(audit::FirestoreAuditCodec::default())),
-    events: Some(|| Ok(Arc::new(audit::FirestoreAuditCodec::default()))),
+    raw: Some(|_| Arc::new(audit_codec::FirestoreAuditCodec::default())),
+    events: Some(|| Ok(Arc::new(audit_codec::FirestoreAuditCodec::default()))),
 };

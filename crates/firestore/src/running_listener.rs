@@ -22,13 +22,13 @@ use crate::api::structured_query::field_filter::Operator;
 use crate::api::target::{DocumentsTarget, QueryTarget, ResumeType, TargetType, query_target};
 use crate::api::value::ValueType::IntegerValue;
 use crate::api::{Document, ListenRequest, Target};
-use crate::body::{CREATED, SECOND, id_of, micros};
 use crate::connect::FirestoreCollectionClient;
-use crate::listener::{
+use crate::listen_state_machine::{
     ConsistentChangeSet, DocumentBody, DocumentUpdate, ENTRY_BYTES, ListenConsistentPoint,
     ListenStateMachine, ListenerAction, TARGET,
 };
-use crate::query::FirestoreQuery;
+use crate::query_builder::FirestoreQuery;
+use crate::row_body::{CREATED, SECOND, id_of, micros};
 use crate::settings::FirestoreOptions;
 
 /// LIMIT: how far back driftless reads a document. Firestore allows an hour.

@@ -6,10 +6,10 @@ use std::sync::Arc;
 use driftless_core::endpoint::{EndpointSettings, PipelineSide};
 use driftless_core::error::Result;
 use driftless_core::model::{DatasetKind, EventRetention, is_loopback};
-use driftless_core::timing::TimingSettings;
+use driftless_core::timing_settings::TimingSettings;
 use driftless_core::yaml::ConfigSection;
 
-use crate::body::CollectionDocumentKind;
+use crate::row_body::CollectionDocumentKind;
 
 /// The database that every project may have without naming it.
 pub(crate) const DEFAULT_DATABASE: &str = "(default)";

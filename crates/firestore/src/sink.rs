@@ -18,7 +18,7 @@ use driftless_core::conditional_sink::{
 };
 use driftless_core::control_record::ControlRecordStore;
 use driftless_core::error::Result;
-use driftless_core::ledger::LaneTakeover;
+use driftless_core::lane_ownership::LaneTakeover;
 use driftless_core::model::{
     DataLayout, LaneClaim, PipelineId, PipelineRecord, SourceTable, versioned_document,
 };
@@ -28,9 +28,9 @@ use prost_types::Timestamp;
 
 use crate::api::value::ValueType::StringValue;
 use crate::api::{Document, Write};
-use crate::body::{FirestoreDocumentFields, timestamp};
 use crate::connect::{FirestoreCollectionClient, delete, if_unchanged, patch, put};
-use crate::query::FirestoreQuery;
+use crate::query_builder::FirestoreQuery;
+use crate::row_body::{FirestoreDocumentFields, timestamp};
 use crate::settings::RECORDS;
 use crate::writer::{self, CLAIM, EPOCH, FirestoreLaneWriter, NUMBER, counter};
 

@@ -24,7 +24,7 @@ use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
 use crate::connect::FirestoreCollectionClient;
-use crate::listener::{ConsistentChangeSet, DocumentBody, DocumentUpdate};
+use crate::listen_state_machine::{ConsistentChangeSet, DocumentBody, DocumentUpdate};
 use crate::running_listener::{PAST, RunningFirestoreListener};
 
 /// LIMIT: dropped bodies that are read at once. Each may have 1 MiB.

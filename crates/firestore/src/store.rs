@@ -18,8 +18,8 @@ use crate::api::value::ValueType::{
 };
 use crate::api::{self, Document, Value};
 use crate::connect::{FirestoreCollectionClient, QueryDocumentStream};
-use crate::query::{FirestoreQuery, NAME};
-use crate::{body, running_listener};
+use crate::query_builder::{FirestoreQuery, NAME};
+use crate::{row_body, running_listener};
 
 /// LIMIT: documents of one query. A scan expects 1 KiB each, and pays also for those that its page has no room for.
 const PAGE: (usize, usize) = (8, 2_000);
@@ -81,7 +81,9 @@ impl FirestoreStore {
             (array(from), to.map(array)),
         ];
         types
-            .map(|(from, to)| within(body::KEY, Some(from), to).page(&[body::KEY, NAME], limit))
+            .map(|(from, to)| {
+                within(row_body::KEY, Some(from), to).page(&[row_body::KEY, NAME], limit)
+            })
             .into()
     }
 
@@ -173,7 +175,7 @@ impl<'a> PaginatedQueryScan<'a> {
             if self.is_at_limit() {
                 let key = document
                     .fields
-                    .get(body::KEY)
+                    .get(row_body::KEY)
                     .filter(|_| !self.client.options().is_audit)
                     .cloned();
                 self.cursor = key

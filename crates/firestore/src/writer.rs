@@ -10,10 +10,10 @@ use prost_types::Timestamp;
 
 use crate::api::Write;
 use crate::api::value::ValueType::{self, IntegerValue, StringValue};
-use crate::body::FirestoreDocumentFields;
 use crate::connect::{FirestoreCollectionClient, delete, if_unchanged, patch, put};
 use crate::convert::no_patches;
-use crate::query::FirestoreQuery;
+use crate::query_builder::FirestoreQuery;
+use crate::row_body::FirestoreDocumentFields;
 
 pub(crate) const CLAIM: &str = "claim";
 pub(crate) const EPOCH: &str = "epoch";

@@ -10,13 +10,13 @@ use std::sync::Arc;
 use driftless_core::error::{Error, ErrorKind, Result};
 use driftless_core::model::Checkpoint;
 
-use crate::codec::JournalSnapshot;
-use crate::disk::{JournalDisk, JournalDiskFile, failed};
 use crate::durable_offset::DurableOffset;
-use crate::format::{SegmentSalt, segment_name};
+use crate::header_format::{SegmentSalt, segment_name};
+use crate::journal_disk::{JournalDisk, JournalDiskFile, failed};
+use crate::journal_reader::{JournalReadOutcome, JournalReader, TornJournalTail};
+use crate::journal_records::JournalState;
 use crate::options::{JournalDamageAction, JournalOptions};
-use crate::reader::{JournalReadOutcome, JournalReader, TornJournalTail};
-use crate::records::JournalState;
+use crate::record_codec::JournalSnapshot;
 use crate::segment_reader::{head_of, segment_size, segments, unreadable};
 
 /// The result of crash recovery, which runs when a writer opens a journal.

@@ -6,7 +6,7 @@ use driftless_core::model::{ChangeBatch, Checkpoint};
 
 use crate::durable_offset::DurableOffset;
 use crate::faulty_disk::FaultyDisk;
-use crate::format::{SegmentHeader, segment_name};
+use crate::header_format::{SegmentHeader, segment_name};
 use crate::tests::*;
 use crate::*;
 

@@ -8,7 +8,7 @@ use proptest::prelude::*;
 
 use crate::durable_offset::{DurableOffset, DurableOffsetFile};
 use crate::faulty_disk::FaultyDisk;
-use crate::format::segment_name;
+use crate::header_format::segment_name;
 use crate::segment_reader::segments;
 use crate::tests::*;
 use crate::*;
@@ -146,8 +146,13 @@ fn later_frame_reveals_a_flipped_bit_without_the_mark() {
 }
 
 /// Creates a segment that our writer never makes. `frames` holds the records of each frame.
-fn crafted(faulty: &FaultyDisk, first: u64, previous: format::SegmentSalt, frames: &[Vec<u8>]) {
-    let head = format::SegmentHeader {
+fn crafted(
+    faulty: &FaultyDisk,
+    first: u64,
+    previous: header_format::SegmentSalt,
+    frames: &[Vec<u8>],
+) {
+    let head = header_format::SegmentHeader {
         lineage: LINEAGE.into(),
         first,
         made: 0,
@@ -156,11 +161,11 @@ fn crafted(faulty: &FaultyDisk, first: u64, previous: format::SegmentSalt, frame
         previous,
     };
     let mut bytes = head.encode().unwrap();
-    let mut sealer = frame::FrameEncoder::new(&head, &bytes, &keys(None)).unwrap();
+    let mut sealer = frame_codec::FrameEncoder::new(&head, &bytes, &keys(None)).unwrap();
     for (number, records) in (0..).zip(frames) {
-        let head = format::FrameHeader {
+        let head = header_format::FrameHeader {
             sequence: first + number,
-            ..format::FrameHeader::default()
+            ..header_format::FrameHeader::default()
         };
         sealer.seal(records, head, false, &mut bytes);
     }
@@ -175,11 +180,11 @@ fn state_record(
 ) -> Vec<u8> {
     let reached = reached.iter().cloned().collect();
     let mut out = Vec::new();
-    records::encode_state(
+    journal_records::encode_state(
         &mut out,
-        &records::JournalState {
+        &journal_records::JournalState {
             reached,
-            ..records::JournalState::default()
+            ..journal_records::JournalState::default()
         },
     );
     out
@@ -187,12 +192,12 @@ fn state_record(
 
 fn run(batch: &driftless_core::model::ChangeBatch) -> Vec<u8> {
     let mut out = Vec::new();
-    let mut tables = records::SegmentTableRegistry::default();
-    let piece = batch_pieces::BatchSubrange::whole(batch);
-    records::encode_run(
+    let mut tables = journal_records::SegmentTableRegistry::default();
+    let piece = batch_subranges::BatchSubrange::whole(batch);
+    journal_records::encode_run(
         &mut out,
         &mut tables,
-        &mut records::CommitTimeRange::default(),
+        &mut journal_records::CommitTimeRange::default(),
         None,
         batch,
         &piece,

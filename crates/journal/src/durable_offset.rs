@@ -15,8 +15,8 @@
 //! durable offset may be outdated or unreadable, so missing frames can go unnoticed. A reader in another process reads
 //! up to the durable offset.
 
-use crate::codec::{put, take};
-use crate::disk::{JournalDisk, JournalDiskFile};
+use crate::journal_disk::{JournalDisk, JournalDiskFile};
+use crate::record_codec::{put, take};
 
 const NAME: &str = "mark";
 const MAGIC: &[u8; 8] = b"driftmrk";

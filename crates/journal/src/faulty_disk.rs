@@ -6,7 +6,7 @@ use std::ops::Range;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::time::Duration;
 
-use crate::disk::{JournalDisk, JournalDiskFile};
+use crate::journal_disk::{JournalDisk, JournalDiskFile};
 
 /// What a file holds now, and what a power loss leaves of it.
 #[derive(Clone, Default)]

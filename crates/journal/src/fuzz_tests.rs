@@ -11,7 +11,7 @@ use driftless_core::model::{
 };
 
 use crate::faulty_disk::FaultyDisk;
-use crate::format::{FRAME, segment_name};
+use crate::header_format::{FRAME, segment_name};
 use crate::segment_reader::segments;
 use crate::tests::{LINEAGE, disk, keys, verify};
 use crate::*;

@@ -5,11 +5,13 @@ use std::sync::Arc;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{ChangeBatch, Checkpoint, PartitionId, Position, PositionDerivation};
 
-use crate::batch_pieces::BatchSubrange;
+use crate::batch_subranges::BatchSubrange;
 use crate::faulty_disk::FaultyDisk;
-use crate::format::{FIXED, FRAME, FrameHeader, SegmentHeader, SegmentSalt, salted, segment_name};
-use crate::frame::FrameEncoder;
-use crate::records::{self, CommitTimeRange, JournalRecord, SegmentTableRegistry};
+use crate::frame_codec::FrameEncoder;
+use crate::header_format::{
+    FIXED, FRAME, FrameHeader, SegmentHeader, SegmentSalt, salted, segment_name,
+};
+use crate::journal_records::{self, CommitTimeRange, JournalRecord, SegmentTableRegistry};
 use crate::{
     JournalDamageAction, JournalDisk, JournalEncryptionKey, JournalEventRecord, JournalKeyring,
     JournalOptions, JournalReadOutcome, JournalReader, JournalWriter, KEY,
@@ -203,15 +205,15 @@ fn read_and_seek(disk: &Arc<dyn JournalDisk>, keys: &JournalKeyring) -> Result<(
 
 fn check_note_round_trip(note: &JournalEventRecord) {
     let mut bytes = Vec::new();
-    records::encode_note(&mut bytes, note);
+    journal_records::encode_note(&mut bytes, note);
 
-    let again = records::decode(&bytes, &mut 0, &mut SegmentTableRegistry::default());
+    let again = journal_records::decode(&bytes, &mut 0, &mut SegmentTableRegistry::default());
     assert!(matches!(again, Ok(JournalRecord::Note(again)) if again == *note));
 }
 
 fn check_run_round_trip(batch: &ChangeBatch) {
     let mut bytes = Vec::new();
-    let written = records::encode_run(
+    let written = journal_records::encode_run(
         &mut bytes,
         &mut SegmentTableRegistry::default(),
         &mut CommitTimeRange::default(),
@@ -223,7 +225,8 @@ fn check_run_round_trip(batch: &ChangeBatch) {
 
     let mut used = 0;
     let mut tables = SegmentTableRegistry::default();
-    let Ok(JournalRecord::Run(mut run)) = records::decode(&bytes, &mut used, &mut tables) else {
+    let Ok(JournalRecord::Run(mut run)) = journal_records::decode(&bytes, &mut used, &mut tables)
+    else {
         panic!("a written run must be readable");
     };
     let mut again = ChangeBatch::unpooled();

@@ -21,35 +21,36 @@
 //! Start at [`JournalWriter`] and [`JournalReader`].
 #![warn(unreachable_pub)]
 
-mod batch_pieces;
-pub mod check;
-mod codec;
+mod batch_subranges;
 mod crash_recovery;
 #[cfg(test)]
 mod crash_recovery_tests;
 #[cfg(test)]
 mod damage_tests;
-mod disk;
 mod durable_offset;
-mod encryption;
 #[cfg(any(test, feature = "fuzzing"))]
 #[cfg_attr(not(test), expect(dead_code, reason = "only the tests make it fail"))]
 mod faulty_disk;
-mod format;
-mod frame;
+mod frame_codec;
+mod frame_encryption;
 #[cfg(test)]
 mod fuzz_tests;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzzing;
 #[cfg(test)]
 mod golden_tests;
-mod inspect;
+mod header_format;
 mod item_reader;
+mod journal_disk;
+mod journal_inspection;
+mod journal_reader;
+mod journal_records;
+mod journal_writer;
 mod options;
 pub mod pitr;
-mod reader;
+pub mod preflight_checks;
 mod reader_cursors;
-mod records;
+mod record_codec;
 pub mod relay;
 mod retention;
 #[cfg(test)]
@@ -66,23 +67,22 @@ mod snapshot_coverage;
 #[cfg(test)]
 mod tests;
 mod write_buffer;
-mod writer;
 
-pub use codec::JournalSnapshot;
 pub use crash_recovery::RecoveredJournal;
-pub use disk::{JournalDisk, JournalDiskFile, LocalJournalDisk};
-pub use encryption::{JournalEncryptionKey, JournalKeyring, KEY};
-pub use format::SegmentSalt;
-pub use inspect::{JournalVerifyReport, SegmentInfo, list, time_range, verify_beside};
+pub use frame_encryption::{JournalEncryptionKey, JournalKeyring, KEY};
+pub use header_format::SegmentSalt;
 pub use item_reader::JournalItemReader;
+pub use journal_disk::{JournalDisk, JournalDiskFile, LocalJournalDisk};
+pub use journal_inspection::{JournalVerifyReport, SegmentInfo, list, time_range, verify_beside};
+pub use journal_reader::{JournalReadOutcome, JournalReader, TornJournalTail};
+pub use journal_records::JournalEventRecord;
+pub use journal_writer::JournalWriter;
 pub use options::{Compression, JournalDamageAction, JournalOptions, generate_key};
-pub use reader::{JournalReadOutcome, JournalReader, TornJournalTail};
 pub use reader_cursors::JournalReaderCursor;
-pub use records::JournalEventRecord;
+pub use record_codec::JournalSnapshot;
 pub use retention::{
     EvictionPolicy, JournalRetention, RetentionBlocker, RetentionHolder, RetentionReport,
 };
 pub use seek::{PositionAlias, aliases, reached, snapshots, unbroken};
 pub use segment_index::QuietStretch;
 pub use snapshot_coverage::{SnapshotTableCoverage, TableDifferences};
-pub use writer::JournalWriter;

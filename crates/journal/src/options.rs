@@ -4,8 +4,8 @@ use driftless_core::error::{Error, Result};
 use driftless_core::model::UnixMicros;
 use driftless_core::yaml::SecretString;
 
-use crate::encryption::{JournalKeyring, KEY};
-use crate::format::SegmentSalt;
+use crate::frame_encryption::{JournalKeyring, KEY};
+use crate::header_format::SegmentSalt;
 use crate::item_reader::JournalItemReader;
 
 /// Which frames are packed (compressed).

@@ -19,8 +19,8 @@ use driftless_core::error::{Error, Result, is_full};
 use driftless_core::model::UnixMicros;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
-use crate::codec::{put, take};
-use crate::disk::{JournalDisk, failed, replace};
+use crate::journal_disk::{JournalDisk, failed, replace};
+use crate::record_codec::{put, take};
 
 const MAGIC: &[u8; 8] = b"driftrdr";
 const VERSION: u16 = 1;

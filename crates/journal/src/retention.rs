@@ -9,14 +9,14 @@
 
 use driftless_core::error::Result;
 use driftless_core::model::{PartitionId, Position, UnixMicros};
-use driftless_core::timing::went_back;
+use driftless_core::timing_settings::went_back;
 
-use crate::codec::JournalSnapshot;
-use crate::disk::JournalDisk;
-use crate::reader::JournalReader;
+use crate::journal_disk::JournalDisk;
+use crate::journal_reader::JournalReader;
+use crate::journal_writer::JournalWriter;
 use crate::reader_cursors::JournalReaderCursor;
+use crate::record_codec::JournalSnapshot;
 use crate::segment_reader::{head_of, remove_segment, segment_size, segments};
-use crate::writer::JournalWriter;
 
 /// How much of a journal is kept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

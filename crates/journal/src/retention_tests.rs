@@ -4,7 +4,7 @@ use driftless_core::error::ErrorKind;
 use driftless_core::model::{ChangeBatch, commit_time};
 
 use crate::faulty_disk::FaultyDisk;
-use crate::format::segment_name;
+use crate::header_format::segment_name;
 use crate::segment_reader::segments;
 use crate::tests::*;
 use crate::*;

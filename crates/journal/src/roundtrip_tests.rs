@@ -7,10 +7,12 @@ use driftless_core::model::{
 };
 use proptest::prelude::*;
 
-use crate::batch_pieces::BatchSubrange;
-use crate::codec::put;
+use crate::batch_subranges::BatchSubrange;
 use crate::faulty_disk::FaultyDisk;
-use crate::records::{CommitTimeRange, JournalRecord, SegmentTableRegistry, decode, encode_run};
+use crate::journal_records::{
+    CommitTimeRange, JournalRecord, SegmentTableRegistry, decode, encode_run,
+};
+use crate::record_codec::put;
 use crate::tests::*;
 use crate::*;
 

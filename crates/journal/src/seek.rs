@@ -10,11 +10,11 @@ use std::sync::Arc;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{ChangeBatch, Checkpoint, PartitionId, Position, UnixMicros};
 
-use crate::codec::JournalSnapshot;
-use crate::disk::JournalDisk;
-use crate::encryption::JournalKeyring;
-use crate::reader::{JournalReadOutcome, JournalReader, JournalReaderBookmark};
-use crate::records::{JournalEventRecord, JournalState};
+use crate::frame_encryption::JournalKeyring;
+use crate::journal_disk::JournalDisk;
+use crate::journal_reader::{JournalReadOutcome, JournalReader, JournalReaderBookmark};
+use crate::journal_records::{JournalEventRecord, JournalState};
+use crate::record_codec::JournalSnapshot;
 use crate::segment_reader::{SegmentReadResult, SegmentReader, segments};
 
 /// LIMIT: about how many bytes of changes are read at a time.

@@ -5,7 +5,7 @@ use driftless_core::error::{Error, ErrorKind};
 use driftless_core::model::{ChangeBatch, Checkpoint, PartitionId, Position, PositionDerivation};
 
 use crate::faulty_disk::FaultyDisk;
-use crate::format::segment_name;
+use crate::header_format::segment_name;
 use crate::segment_reader::segments;
 use crate::tests::*;
 use crate::*;

@@ -9,8 +9,8 @@ use bincode::{BorrowDecode, Encode};
 use driftless_core::error::Result;
 use driftless_core::model::UnixMicros;
 
-use crate::codec::{checked_number, kind, put, take};
-use crate::records::{self, JournalRecord, SegmentTableRegistry};
+use crate::journal_records::{self, JournalRecord, SegmentTableRegistry};
+use crate::record_codec::{checked_number, kind, put, take};
 use crate::segment_reader::{SegmentReadResult, SegmentReader};
 use crate::{JournalDisk, JournalKeyring};
 
@@ -102,8 +102,9 @@ impl SegmentIndex {
         };
 
         let mut used = 0;
-        let mut decode =
-            || records::decode(&bytes, &mut used, &mut SegmentTableRegistry::default()).ok();
+        let mut decode = || {
+            journal_records::decode(&bytes, &mut used, &mut SegmentTableRegistry::default()).ok()
+        };
         match (decode()?, decode()?) {
             (JournalRecord::State(_), JournalRecord::Index(index)) => Some(index),
             _ => None,

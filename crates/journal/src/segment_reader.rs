@@ -8,15 +8,15 @@
 
 use driftless_core::error::{Error, Result};
 
-use crate::codec::NUMBER_MAX;
-use crate::disk::{JournalDisk, JournalDiskFile};
 use crate::durable_offset::DurableOffset;
-use crate::encryption::JournalKeyring;
-use crate::format::{
+use crate::frame_codec::FrameDecoder;
+use crate::frame_encryption::JournalKeyring;
+use crate::header_format::{
     FIXED, FRAME, FrameHeader, LINEAGE_MAX, SegmentHeader, SegmentHeaderError, VERSION,
     segment_first, segment_name,
 };
-use crate::frame::FrameDecoder;
+use crate::journal_disk::{JournalDisk, JournalDiskFile};
+use crate::record_codec::NUMBER_MAX;
 
 /// LIMIT: how many bytes are read from the file at a time. Small frames share one read.
 const WINDOW: usize = 256 << 10;
@@ -411,5 +411,5 @@ pub(crate) fn damaged(name: &str, at: u64, what: &str) -> Error {
 
 /// Returns the error for the file `name`, which the disk cannot read, cut or remove.
 pub(crate) fn unreadable(name: &str, error: std::io::Error) -> Error {
-    crate::disk::failed(format!("access journal {name}"), error)
+    crate::journal_disk::failed(format!("access journal {name}"), error)
 }

@@ -10,9 +10,9 @@ use std::sync::Arc;
 
 use driftless_core::error::{Error, ErrorKind, Result, is_full, is_shortage};
 
-use crate::disk::{JournalDisk, JournalDiskFile};
 use crate::durable_offset::{DurableOffset, DurableOffsetFile};
-use crate::format::segment_name;
+use crate::header_format::segment_name;
+use crate::journal_disk::{JournalDisk, JournalDiskFile};
 use crate::write_buffer::FrameWriteGroup;
 
 /// Why a write to the disk failed.

@@ -11,7 +11,7 @@ use driftless_core::error::Result;
 use driftless_core::store::TableFingerprint;
 use serde::{Deserialize, Serialize};
 
-use crate::codec::{kind, put, put_texts, take, take_texts};
+use crate::record_codec::{kind, put, put_texts, take, take_texts};
 use crate::{
     JournalDisk, JournalEventRecord, JournalKeyring, JournalReadOutcome, JournalReader,
     JournalSnapshot,

@@ -9,7 +9,7 @@ use driftless_core::model::{
 use proptest::prelude::*;
 
 use crate::faulty_disk::FaultyDisk;
-use crate::format::segment_name;
+use crate::header_format::segment_name;
 use crate::segment_reader::segments;
 use crate::*;
 
@@ -143,7 +143,7 @@ pub(crate) fn rest(mut reader: JournalReader) -> Everything {
 
 /// Reads a whole journal, up to the frame `through`, and returns what is wrong with it.
 pub(crate) fn verify(faulty: &FaultyDisk, through: u64) -> JournalVerifyReport {
-    inspect::verify_through(&disk(faulty), &keys(None), through, false).unwrap()
+    journal_inspection::verify_through(&disk(faulty), &keys(None), through, false).unwrap()
 }
 
 /// Appends `count` batches of one change each to the end of the journal, and returns them as text. Each is durable

@@ -5,15 +5,15 @@
 
 use driftless_core::error::{Error, ErrorKind, Result};
 use driftless_core::model::{ChangeBatch, Position, UnixMicros};
-use driftless_core::timing::went_back;
+use driftless_core::timing_settings::went_back;
 
-use crate::batch_pieces::BatchSubrange;
-use crate::format::{FrameHeader, RECORDS_MAX, SegmentHeader, SegmentSalt};
-use crate::frame::FrameEncoder;
-use crate::options::{Compression, JournalOptions};
-use crate::records::{
+use crate::batch_subranges::BatchSubrange;
+use crate::frame_codec::FrameEncoder;
+use crate::header_format::{FrameHeader, RECORDS_MAX, SegmentHeader, SegmentSalt};
+use crate::journal_records::{
     CommitTimeRange, JournalEventRecord, JournalState, SegmentTableRegistry, TABLES_MAX, {self},
 };
+use crate::options::{Compression, JournalOptions};
 use crate::segment_index::{QuietStretch, SegmentIndex};
 
 /// The point in a group of frames at which a new segment begins.
@@ -120,7 +120,7 @@ impl WriteBuffer {
 
     /// Ends the current segment, and encrypts later ones with the current key of `keys`.
     #[cfg(test)]
-    pub(crate) fn use_keys(&mut self, keys: super::encryption::JournalKeyring) -> Result<()> {
+    pub(crate) fn use_keys(&mut self, keys: super::frame_encryption::JournalKeyring) -> Result<()> {
         self.roll()?;
         self.options.keys = keys;
         Ok(())
@@ -203,7 +203,7 @@ impl WriteBuffer {
         }
         self.roll_if_due(0, now)?;
         self.begin(now)?;
-        records::encode_note(&mut self.records, note);
+        journal_records::encode_note(&mut self.records, note);
         let sequence = self.next;
         self.state.apply(note, sequence);
         self.contents.is_eventful |= !matches!(note, JournalEventRecord::Released(_));
@@ -285,7 +285,7 @@ impl WriteBuffer {
                 .as_mut()
                 .expect("a segment must be open after `begin`");
             let tables = open.tables.all().len();
-            records::encode_run(
+            journal_records::encode_run(
                 &mut self.records,
                 &mut open.tables,
                 &mut self.span,
@@ -375,7 +375,7 @@ impl WriteBuffer {
             key: options
                 .keys
                 .current()
-                .map(super::encryption::JournalEncryptionKey::id),
+                .map(super::frame_encryption::JournalEncryptionKey::id),
             salt,
             previous: self.salt,
         };
@@ -397,7 +397,7 @@ impl WriteBuffer {
             first: self.next,
             head: bytes,
         });
-        records::encode_state(&mut self.records, &self.state);
+        journal_records::encode_state(&mut self.records, &self.state);
         if let Some(index) = self.closed.take() {
             index.encode(&mut self.records);
             self.contents.has_index = true;

@@ -5,7 +5,7 @@
 
 use driftless_core::error::{Error, Result};
 use driftless_core::source::BoxedFuture;
-use driftless_core::timing::TimingSettings;
+use driftless_core::timing_settings::TimingSettings;
 use driftless_core::yaml::SecretString;
 use parking_lot::Mutex;
 use rdkafka::config::{FromClientConfigAndContext, RDKafkaLogLevel};

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use driftless_core::convert::columns::ItemColumns;
+use driftless_core::convert::column_reader::ItemColumns;
 use driftless_core::endpoint::{
     BackendInspector, EndpointSettings, PipelineOptions, SinkEndpoint, SourceEndpoint, TopicReader,
     TopicWriter,
@@ -18,7 +18,7 @@ use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use crate::partition::PartitionHandle;
+use crate::partition_handle::PartitionHandle;
 use crate::row_index::TopicRowIndex;
 use crate::settings::KafkaSettings;
 use crate::sink::{
@@ -27,7 +27,7 @@ use crate::sink::{
 use crate::source::KafkaSource;
 use crate::store::{CapturedHeartbeats, KafkaStore, TopicAccessRole};
 use crate::topic::KafkaTopic;
-use crate::topic::group::GroupConsumer;
+use crate::topic::consumer_group::GroupConsumer;
 use crate::{convert, topic_admin};
 
 pub(crate) fn source(
@@ -171,7 +171,7 @@ impl BackendInspector for KafkaInspector {
                 return topic.read().map(|_| found);
             };
             let state = partition.state()?;
-            let delay = state.delay(driftless_core::timing::wall_clock());
+            let delay = state.delay(driftless_core::timing_settings::wall_clock());
             let partitions = topic.cluster.describe(&topic.options.topic)?.1.unwrap_or(0);
             found.extend(topic_admin::unused_partitions(topic, partitions));
             let incomplete = partition.refuse_incomplete(&state).err();

@@ -11,8 +11,8 @@ use driftless_core::error::ErrorKind;
 use driftless_core::model::PipelineId;
 use serde_json::{Value, json};
 
+use crate::capture_state::{RecordSequenceNumber, STATE, TopicCaptureState};
 use crate::convert;
-use crate::ledger::{RecordSequenceNumber, STATE, TopicCaptureState};
 use crate::record_format::{KafkaRecordHeader, KafkaRecordOperation};
 use crate::record_seal::{RecordSealer, TopicEncryptionKeys};
 

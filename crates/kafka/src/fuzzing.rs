@@ -2,16 +2,16 @@
 
 use std::sync::Arc;
 
-use driftless_core::convert::columns::{ColumnReader as _, ItemColumns};
+use driftless_core::convert::column_reader::{ColumnReader as _, ItemColumns};
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{ChangeBatch, ChangeOp, DataLayout, PositionDerivation, RowChange};
-use driftless_core::timing::TimingSettings;
+use driftless_core::timing_settings::TimingSettings;
 use memchr::memmem;
 
+use crate::capture_state::{self, PartitionPosition, RecordSequenceNumber, TopicCaptureState};
 use crate::connect::KafkaConnectionSettings;
 use crate::convert;
-use crate::ledger::{self, PartitionPosition, RecordSequenceNumber, TopicCaptureState};
-use crate::partition::PartitionHandle;
+use crate::partition_handle::PartitionHandle;
 use crate::record_format::{KafkaRecordFormat, KafkaRecordHeader, TableRecordEncoder};
 use crate::record_seal::{RecordAddress, TopicEncryptionKeys, UnsealedRecord};
 use crate::source::PartitionFollower;
@@ -47,8 +47,8 @@ pub fn kafka_records(input: &[u8]) -> Result<()> {
         Some(state.ends[0])
     );
 
-    let table = ledger::decode_table(table)?;
-    let again = ledger::decode_table(ledger::encode_table(&table).as_bytes());
+    let table = capture_state::decode_table(table)?;
+    let again = capture_state::decode_table(capture_state::encode_table(&table).as_bytes());
     assert_eq!(again.ok().as_ref(), Some(&table));
     let tables = state.tables.values().map(|id| (*id, Arc::clone(&table)));
     let metadata = TopicCaptureMetadata {

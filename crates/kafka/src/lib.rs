@@ -13,16 +13,17 @@
 //! | `record_format`, `convert` | a change as a record; Teleport's items as bodies; pure |
 //! | `record_seal` | authenticates and encrypts a record; pure |
 //! | `row_stamps` | proves that a partition has exactly the rows that the capture wrote |
-//! | `topic::reader`, `topic` | reads partitions up to an offset; reads the newest state |
+//! | `topic::partition_reader`, `topic` | reads partitions up to an offset; reads the newest state |
 //! | `row_index`, `temporary_database`, `store` | the newest row of each key, in a temporary file, for copies and comparisons |
 //! | `sink`, `writer` | the capture: claims the topic, and writes one transaction for each commit |
-//! | `source`, `topic::group` | an applier: follows one partition; learns from the consumer group which partitions to follow |
+//! | `source`, `topic::consumer_group` | an applier: follows one partition; learns from the consumer group which partitions to follow |
 //!
 //! Decision 0025 says why it is built this way.
 //!
 //! Of driftless, this crate uses only `driftless-core`. Start at [`REGISTRATION`].
 #![warn(unreachable_pub)]
 
+mod capture_state;
 mod connect;
 mod convert;
 mod endpoint;
@@ -30,12 +31,11 @@ mod endpoint;
 mod fixture_tests;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzzing;
-mod ledger;
-mod partition;
+mod partition_handle;
 mod record_format;
 mod record_seal;
 mod row_index;
-mod row_stamps;
+mod row_integrity;
 mod settings;
 mod sink;
 mod source;
@@ -43,7 +43,7 @@ mod store;
 mod temporary_database;
 mod topic;
 mod topic_admin;
-mod transactions;
+mod transactional_producer;
 mod writer;
 
 use std::sync::Arc;

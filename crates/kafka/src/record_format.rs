@@ -12,15 +12,15 @@ use std::sync::Arc;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bincode::{BorrowDecode, Encode};
-use driftless_core::convert::columns::{ColumnReader, ColumnType, TableColumns};
-use driftless_core::convert::envelope::{DebeziumEnvelopeWriter, OutputSpan};
+use driftless_core::convert::column_reader::{ColumnReader, ColumnType, TableColumns};
+use driftless_core::convert::debezium_envelope::{DebeziumEnvelopeWriter, OutputSpan};
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{ChangeOp, RowChange, UnixMicros, shown};
 use memchr::memmem;
 use serde_json::{Value, json};
 
+use crate::capture_state::TableId;
 use crate::convert;
-use crate::ledger::TableId;
 
 /// The name of the header that driftless adds to each record, as a C string for librdkafka.
 pub(crate) const C_HEADER: &CStr = c"__driftless";
@@ -94,7 +94,7 @@ pub(crate) enum KafkaRecordOperation<'a> {
 /// The header [`HEADER`] inside its seal: these fields in bincode's standard encoding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, BorrowDecode)]
 pub(crate) struct KafkaRecordHeader<'a> {
-    /// The digest of the partition after this record, see [`crate::row_stamps`]; 0 without a key.
+    /// The digest of the partition after this record, see [`crate::row_integrity`]; 0 without a key.
     pub(crate) digest: u64,
     pub(crate) table: TableId,
     /// See [`RowChange::at`].
@@ -443,7 +443,7 @@ fn schema(kind: ColumnType) -> Value {
 
 #[cfg(test)]
 mod tests {
-    use driftless_core::convert::columns::ItemColumns;
+    use driftless_core::convert::column_reader::ItemColumns;
     use proptest::prelude::*;
 
     use super::*;

@@ -14,7 +14,7 @@ use aws_lc_rs::hkdf::{HKDF_SHA256, Salt};
 use aws_lc_rs::hmac::{self, HMAC_SHA256};
 use driftless_core::error::{Error, Result};
 
-use crate::ledger::RecordSequenceNumber;
+use crate::capture_state::RecordSequenceNumber;
 
 const VERSION: u8 = 2;
 

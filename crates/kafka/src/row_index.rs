@@ -14,11 +14,11 @@ use parking_lot::Mutex;
 use rdkafka::Message as _;
 use rusqlite::{Connection, OptionalExtension as _, params};
 
-use crate::ledger::{PartitionPosition, RecordSequenceNumber, TableId, TopicCaptureState};
+use crate::capture_state::{PartitionPosition, RecordSequenceNumber, TableId, TopicCaptureState};
 use crate::record_format::KafkaRecordHeader;
-use crate::row_stamps::RowIntegrityIndex;
+use crate::row_integrity::RowIntegrityIndex;
 use crate::temporary_database::{self, translate_error};
-use crate::topic::reader::{
+use crate::topic::partition_reader::{
     PartitionOffset, PartitionReader, {self},
 };
 use crate::topic::{KafkaTopic, TopicCaptureMetadata};
@@ -231,9 +231,9 @@ impl IndexedRowFile {
                     ),
                 });
             };
-            let at = reader::address(record);
+            let at = partition_reader::address(record);
             let last = &mut last[record.partition() as usize];
-            let opened = reader::open(seal, record, &mut plain);
+            let opened = partition_reader::open(seal, record, &mut plain);
             let header = opened
                 .as_ref()
                 .map(|opened| KafkaRecordHeader::decode(opened.header))

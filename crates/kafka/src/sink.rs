@@ -6,10 +6,10 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use driftless_core::convert::columns::ColumnReader;
+use driftless_core::convert::column_reader::ColumnReader;
 use driftless_core::error::{Error, Result};
 use driftless_core::failpoint;
-use driftless_core::ledger::{
+use driftless_core::lane_ownership::{
     LaneTakeover, {self},
 };
 use driftless_core::model::{
@@ -21,7 +21,7 @@ use driftless_core::source::BoxedFuture;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
-use crate::ledger::{
+use crate::capture_state::{
     PartitionPosition, RecordSequenceNumber, TableId, TopicCaptureState, TopicOwnerRecord, table_id,
 };
 use crate::row_index::{IndexedRowFile, TopicRowIndex};
@@ -29,7 +29,7 @@ use crate::topic::{KafkaTopic, TopicCaptureMetadata};
 use crate::topic_admin::{
     TopicAdmin, {self},
 };
-use crate::transactions::TransactionalProducer;
+use crate::transactional_producer::TransactionalProducer;
 use crate::writer::KafkaWriter;
 
 /// LIMIT: the most changes and bytes in one transaction. The limits are high, because each transaction waits for three
@@ -110,7 +110,7 @@ impl KafkaSink {
         let topic = &self.topic.options.topic;
         // A topic stores the record of one pipeline, so not even slices of one pipeline can share it.
         if let Some(writer) = &state.pipeline {
-            ledger::refuse_neighbour(claim, &format!("topic {topic}"), &writer.name)?;
+            lane_ownership::refuse_neighbour(claim, &format!("topic {topic}"), &writer.name)?;
         }
         if state.contents != ours {
             return Err(Error::config(format!(
@@ -298,7 +298,7 @@ impl KafkaSink {
             let Some(now) = metadata.record(pipeline) else {
                 return Ok(None);
             };
-            ledger::refuse_if_claimed(pipeline, seen, &now).map(|()| metadata.state)
+            lane_ownership::refuse_if_claimed(pipeline, seen, &now).map(|()| metadata.state)
         };
         if unclaimed()?.is_none() {
             return Ok(());

@@ -18,12 +18,12 @@ use rdkafka::message::BorrowedMessage;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 
-use crate::ledger::{PartitionPosition, TableId, TopicCaptureState};
-use crate::partition::PartitionHandle;
+use crate::capture_state::{PartitionPosition, TableId, TopicCaptureState};
+use crate::partition_handle::PartitionHandle;
 use crate::record_format::{KafkaRecordHeader, KafkaRecordOperation, damaged};
 use crate::record_seal::{RecordSealer, UnsealedRecord};
 use crate::row_index::TopicRowIndex;
-use crate::topic::reader::{
+use crate::topic::partition_reader::{
     PartitionPollResult, PartitionReader, {self},
 };
 use crate::topic::{KafkaTopic, TopicCaptureMetadata};
@@ -235,7 +235,7 @@ impl PartitionFollower {
 
     fn add(&mut self, record: &BorrowedMessage<'_>, batch: &mut ChangeBatch) -> Result<()> {
         let mut plain = std::mem::take(&mut self.plain);
-        match reader::open(&mut self.seal, record, &mut plain) {
+        match partition_reader::open(&mut self.seal, record, &mut plain) {
             Some(opened) if opened.serial > self.log_position.serial => {
                 self.accept(&opened, record.offset(), batch)?
             }

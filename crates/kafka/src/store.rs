@@ -9,8 +9,8 @@ use driftless_core::model::{ChangeBatch, ChangeOp, DataLayout, Position, SourceT
 use driftless_core::source::BoxedFuture;
 use driftless_core::store::{RowStore, ScanRange, TableFingerprint};
 
-use crate::ledger::{TableId, TopicCaptureState};
-use crate::partition::PartitionHandle;
+use crate::capture_state::{TableId, TopicCaptureState};
+use crate::partition_handle::PartitionHandle;
 use crate::row_index::TopicRowIndex;
 use crate::sink::CapturedSourceCatalog;
 use crate::topic::{KafkaTopic, TopicCaptureMetadata};

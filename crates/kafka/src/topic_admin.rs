@@ -8,10 +8,10 @@ use rdkafka::admin::{AdminClient, AdminOptions, NewTopic, ResourceSpecifier, Top
 use rdkafka::error::{KafkaError, RDKafkaErrorCode as Code};
 use tokio::runtime::Handle;
 
+use crate::capture_state::TopicCaptureState;
 use crate::connect::{
     KafkaClientCallbacks, {self},
 };
-use crate::ledger::TopicCaptureState;
 use crate::topic::KafkaTopic;
 
 /// LIMIT: bytes of the largest record in a topic that driftless creates. Kafka's default of 1 MiB is too small for the

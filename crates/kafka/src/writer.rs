@@ -13,7 +13,7 @@ use std::time::Instant;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use driftless_core::error::{Error, ErrorKind, Result};
-use driftless_core::ledger::CommitSequenceState;
+use driftless_core::lane_ownership::CommitSequenceState;
 use driftless_core::model::{
     ChangeOp, ChangeSelection, CheckpointMarker, DataLayout, LaneCommit, LaneRecord, Position,
     RowChange, SourceTable, TopicPartition, UnixMicros, shown,
@@ -25,7 +25,7 @@ use parking_lot::Mutex;
 use rdkafka::message::{self, OwnedHeaders};
 use rdkafka::producer::BaseRecord;
 
-use crate::ledger::{
+use crate::capture_state::{
     RecordSequenceNumber, TableId, TopicCaptureState, {self},
 };
 use crate::record_format::{
@@ -33,9 +33,9 @@ use crate::record_format::{
 };
 use crate::record_seal::RecordSealer;
 use crate::row_index::ExistingTopicContents;
-use crate::row_stamps::RowIntegrityIndex;
+use crate::row_integrity::RowIntegrityIndex;
 use crate::sink::KafkaSink;
-use crate::transactions::{GROUP, TransactionalProducer};
+use crate::transactional_producer::{GROUP, TransactionalProducer};
 use crate::{connect, convert, topic_admin};
 
 /// LIMIT: bytes that Kafka adds to a record: lengths, the names of headers, and the head of its batch.
@@ -139,7 +139,7 @@ impl KafkaLaneWriter {
     ) -> Result<()> {
         self.census = rows.census.take();
         self.expected = ends.into_iter().collect();
-        let now = driftless_core::timing::wall_clock();
+        let now = driftless_core::timing_settings::wall_clock();
         let mut metadata = self.sink.topic.read()?;
         self.new_tables
             .extend(std::mem::take(&mut metadata.covered));
@@ -184,9 +184,9 @@ impl KafkaLaneWriter {
             }
         }
         for (id, table) in std::mem::take(&mut self.new_tables) {
-            let key = format!("{}{id}", ledger::TABLE);
+            let key = format!("{}{id}", capture_state::TABLE);
             self.transactions
-                .send_to_state_topic(&key, ledger::encode_table(&table))?;
+                .send_to_state_topic(&key, capture_state::encode_table(&table))?;
         }
         if let Some((lag, complete)) = *self.sink.catalog.progress.lock() {
             self.state.lag_ms = lag.as_millis() as u64;
@@ -289,7 +289,7 @@ impl KafkaLaneWriter {
 
     /// Opens a transaction, and sends `changes`.
     fn write_changes(&mut self, changes: &ChangeSelection) -> Result<()> {
-        let now = driftless_core::timing::wall_clock();
+        let now = driftless_core::timing_settings::wall_clock();
         let index = Arc::clone(&self.sink.index);
         if changes
             .iter()

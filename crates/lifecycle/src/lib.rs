@@ -7,21 +7,21 @@
 //! The crate is pure. The program reads the sites and carries out the actions; `tests/model`
 //! does the same for every order of commands, crashes and faults.
 
-mod ancestry;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzzing;
 mod record;
 mod refusal;
-mod site;
+mod site_identity;
 mod timeline;
+mod timeline_ancestry;
 mod topology;
 mod transition;
 
-pub use self::ancestry::{TimelineName, TimelineSpan, TimelineTree};
 pub use self::record::{PrimaryClaim, ReplicaEnrollmentKind, SiteRecord, SiteRole};
 pub use self::refusal::{AdvisedCommand, Refusal};
-pub use self::site::{BySite, ConfiguredSite, SitePair, SiteReference};
+pub use self::site_identity::{BySite, ConfiguredSite, SitePair, SiteReference};
 pub use self::timeline::{Timeline, TimelineFork, TimelineForkCause, TimelineId};
+pub use self::timeline_ancestry::{TimelineName, TimelineSpan, TimelineTree};
 pub use self::topology::{
     ClusterObservation, ClusterTopology, ReplicationDirection, SiteRecordReading,
     TopologyCertainty, resolve,

@@ -9,7 +9,7 @@ use driftless_core::model::versioned_document;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use crate::site::SiteReference;
+use crate::site_identity::SiteReference;
 use crate::timeline::Timeline;
 
 /// Says that a timeline exists, and where its primary is. Sites, machines and backups keep these.

@@ -6,7 +6,7 @@ use driftless_core::error::{Error, ErrorKind};
 use driftless_core::model::BrakeHold;
 use jiff::Timestamp;
 
-use crate::site::{ConfiguredSite, SitePair};
+use crate::site_identity::{ConfiguredSite, SitePair};
 
 /// The reason for which [`crate::decide`] refuses a command.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -10,8 +10,8 @@ use std::hash::{Hash, Hasher};
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use crate::ancestry::TimelineForkPoint;
-use crate::site::SiteReference;
+use crate::site_identity::SiteReference;
+use crate::timeline_ancestry::TimelineForkPoint;
 
 /// LIMIT: earlier forks that a timeline remembers. Each takes 130 bytes in every manifest of a backup.
 const FORKS_KEPT: usize = 24;

@@ -4,7 +4,7 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use crate::record::{PrimaryClaim, ReplicaEnrollmentKind, SiteRecord, SiteRole};
-use crate::site::{BySite, ConfiguredSite, SitePair};
+use crate::site_identity::{BySite, ConfiguredSite, SitePair};
 use crate::timeline::{Timeline, TimelineForkCause, TimelineId};
 
 /// What a site has answered when it was asked for its record.

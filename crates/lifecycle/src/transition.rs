@@ -10,7 +10,7 @@ use jiff::Timestamp;
 
 use crate::record::{PrimaryClaim, ReplicaEnrollmentKind, SiteRecord, SiteRole};
 use crate::refusal::Refusal;
-use crate::site::{BySite, ConfiguredSite};
+use crate::site_identity::{BySite, ConfiguredSite};
 use crate::timeline::{Timeline, TimelineFork, TimelineForkCause, TimelineId};
 use crate::topology::{ClusterTopology, SiteRecordReading, TopologyCertainty};
 

@@ -7,21 +7,21 @@
 //! overwrites, by a later version. So any number of passes may run at once, or end at any moment.
 //!
 //! Read the files in this order: `store.rs` is the contract, `listing_merge.rs` pairs two listings, `sync_pass.rs` goes through the
-//! pairs, `object_verdict.rs` decides about one, and `transfer.rs` copies one object.
+//! pairs, `object_sync_verdict.rs` decides about one, and `object_transfer.rs` copies one object.
 //!
 //! Of driftless, this crate uses only `driftless-core` and `driftless-aws`.
 #![warn(unreachable_pub)]
 
 #[cfg(feature = "buckets")]
 pub mod bucket;
-pub mod folder;
-pub mod layout;
+pub mod folder_store;
 pub mod listing_merge;
-pub mod object_verdict;
+pub mod object_layout;
+pub mod object_sync_verdict;
+pub mod object_transfer;
 pub mod settings;
 pub mod store;
 pub mod sync_pass;
-pub mod transfer;
 
 use std::sync::Arc;
 
@@ -36,7 +36,7 @@ use self::store::ObjectStorage;
 /// Config, if the side is a bucket and this build lacks the feature `buckets`.
 pub fn open(settings: &ObjectEndpointSettings) -> Result<Arc<dyn ObjectStorage>> {
     match &settings.location {
-        ObjectLocation::Folder(path) => Ok(Arc::new(folder::FolderStore::new(
+        ObjectLocation::Folder(path) => Ok(Arc::new(folder_store::FolderStore::new(
             path,
             settings.layout,
             settings.timing.periods.settle,

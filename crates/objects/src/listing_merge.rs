@@ -6,7 +6,7 @@ use driftless_core::error::Result;
 use futures_util::stream::{BoxStream, Fuse};
 use futures_util::{StreamExt as _, TryStreamExt as _};
 
-use crate::layout::ObjectLayout;
+use crate::object_layout::ObjectLayout;
 use crate::store::ListedObject;
 
 /// An object of the source, with the destination's object of the same name.

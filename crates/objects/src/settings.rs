@@ -5,11 +5,11 @@ use std::path::{Path, PathBuf};
 
 use driftless_core::error::Result;
 use driftless_core::model::is_loopback;
-use driftless_core::timing::TimingSettings;
-use driftless_core::yaml::{ConfigSection, SecretString, tree};
+use driftless_core::timing_settings::TimingSettings;
+use driftless_core::yaml::{ConfigSection, SecretString, yaml_tree};
 use percent_encoding::percent_decode_str;
 
-use crate::layout::{ObjectLayout, is_portable};
+use crate::object_layout::{ObjectLayout, is_portable};
 
 /// The `type` of a side that holds objects.
 pub const TYPE: &str = "objects";
@@ -152,7 +152,7 @@ impl ObjectEndpointSettings {
         let options = BucketUri::split(&settings.uri).map_or("", |uri| uri.options);
         let names = options
             .split(['&', '#'])
-            .filter_map(|pair| Some(tree::shown(pair.split_once('=')?.0)));
+            .filter_map(|pair| Some(yaml_tree::shown(pair.split_once('=')?.0)));
         for name in names.filter(|name| !name.is_empty() && !OPTIONS.contains(name)) {
             keys.context.note(
                 keys.line_of("uri"),

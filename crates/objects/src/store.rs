@@ -12,7 +12,7 @@ use futures_util::stream::BoxStream;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use crate::layout::OVERWRITABLE;
+use crate::object_layout::OVERWRITABLE;
 
 /// An object, as a listing shows it. If the store keeps versions, this is the one that Teleport reads: the oldest,
 /// unless [`ObjectStorage::is_mutable`].
@@ -129,7 +129,7 @@ pub enum BucketProtection {
 /// The objects of one side.
 pub trait ObjectStorage: Send + Sync {
     /// Lists the objects whose names fit the layout, begin with `prefix` and come after `after`. The listing is sorted
-    /// by [`crate::layout::ObjectLayout::group`]. It may also include earlier names from the same group as `after`.
+    /// by [`crate::object_layout::ObjectLayout::group`]. It may also include earlier names from the same group as `after`.
     /// Fails with [`driftless_core::error::ErrorKind::Refused`] if the store does not exist.
     fn list<'a>(&'a self, prefix: &'a str, after: &'a str) -> BoxStream<'a, Result<ListedObject>>;
 

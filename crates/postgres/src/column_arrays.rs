@@ -16,7 +16,7 @@ use driftless_core::error::{Error, Result};
 use parking_lot::Mutex;
 use tokio_postgres::types::{Format, FromSql, IsNull, ToSql, Type};
 
-use crate::body::ColumnValue;
+use crate::row_body::ColumnValue;
 
 /// Bytes of an array before its first element.
 const HEADER: usize = 20;

@@ -11,10 +11,10 @@ use driftless_core::convert::{
 use driftless_core::error::Result;
 use driftless_core::model::{BackendItem, RowChange, UnixMicros};
 
-use crate::body;
 use crate::kv_row::{self, KvColumnIndexes};
 use crate::raw::sequences;
-use crate::table_shape::TableDefinitionCache;
+use crate::row_body;
+use crate::table_definition::TableDefinitionCache;
 
 pub(crate) struct PostgresItemCodec {
     shapes: TableDefinitionCache,
@@ -112,7 +112,7 @@ pub(crate) fn fill(
 ) -> Result<bool> {
     let old = shapes.get(older.table)?;
     let new = shapes.get(patch.table)?;
-    body::fill((&old, older.body), (&new, patch.body), out)
+    row_body::fill((&old, older.body), (&new, patch.body), out)
 }
 
 /// The converter of the raw layout: copies the rows of any PostgreSQL table unchanged. No row expires.
@@ -141,7 +141,7 @@ impl RowConverter for RawPostgresConverter {
         }
         let ours = self.shapes.get(source.table)?;
         let theirs = self.shapes.get(sink.table)?;
-        body::same((&ours, source.body), (&theirs, sink.body))
+        row_body::same((&ours, source.body), (&theirs, sink.body))
     }
 
     fn expired(&self, _: RowChange<'_>, _: bool, _: UnixMicros) -> Result<bool> {

@@ -13,20 +13,20 @@ use driftless_core::model::{
 use driftless_core::source::BoxedFuture;
 use driftless_core::store::RowStore;
 
-use crate::admin::switchover::ServerSwitchoverWatcher;
+use crate::admin::switchover_watcher::ServerSwitchoverWatcher;
 use crate::catalog::{CatalogReadPurpose, ReplicatedTableScope};
 use crate::connect::conninfo::{Host, PostgresConnectionInfo};
 use crate::destination::DestinationDatabase;
 use crate::raw::schema::{self, SchemaSync};
 use crate::raw::schema_follower::SchemaCopyingDestination;
-use crate::raw::{align_schema, schema_objects, uncompared_data};
-use crate::scratch::ScratchDatabases;
+use crate::raw::{align_schema, schema_objects, unverified_data};
+use crate::scratch_store::ScratchDatabases;
 use crate::sql_name::quoted;
 use crate::store::PostgresStore;
-use crate::table_shape::TableDefinition;
+use crate::table_definition::TableDefinition;
 use crate::{
-    self as postgres, PostgresOptions, PostgresSink, PostgresSource, SessionSettings, admin, audit,
-    check, ledger,
+    self as postgres, PostgresOptions, PostgresSink, PostgresSource, SessionSettings, admin,
+    audit_codec, checkpoint_records, preflight_checks,
 };
 
 fn options(settings: &PostgresOptions, pipeline: &PipelineOptions<'_>) -> PostgresOptions {
@@ -155,7 +155,7 @@ fn store(
         }
         (PipelineSide::Sink, Some(source)) => PostgresStore::raw_sink(endpoint, source, scope),
         (PipelineSide::Sink, None) if options.is_audit => {
-            PostgresStore::copy_of(endpoint, &[audit::shape().table()])?
+            PostgresStore::copy_of(endpoint, &[audit_codec::shape().table()])?
         }
         (PipelineSide::Sink, None) => PostgresStore::teleport_sink(endpoint),
     })
@@ -187,14 +187,14 @@ impl BackendInspector for PostgresInspector {
 
     fn lineage(&self) -> BoxedFuture<'_, Option<String>> {
         Box::pin(async {
-            admin::rollback::lineage(&self.endpoint, &self.options)
+            admin::rollback_detection::lineage(&self.endpoint, &self.options)
                 .await
                 .map(Some)
         })
     }
 
     fn next_lineage<'a>(&'a self, known: &'a str) -> BoxedFuture<'a, Option<(String, Checkpoint)>> {
-        Box::pin(admin::rollback::next_lineage(
+        Box::pin(admin::rollback_detection::next_lineage(
             &self.endpoint,
             &self.options,
             known,
@@ -210,7 +210,8 @@ impl BackendInspector for PostgresInspector {
             let Some((known, now)) = lineage.zip(self.lineage().await?) else {
                 return Ok(None);
             };
-            admin::rollback::sign(&self.endpoint, &self.options, known, &now, reached).await
+            admin::rollback_detection::sign(&self.endpoint, &self.options, known, &now, reached)
+                .await
         })
     }
 
@@ -219,25 +220,28 @@ impl BackendInspector for PostgresInspector {
         storage: &'a serde_json::Value,
     ) -> BoxedFuture<'a, Vec<CheckFinding>> {
         Box::pin(async {
-            let endpoint = admin::database::or_maintenance(&self.endpoint).await?;
+            let endpoint = admin::create_database::or_maintenance(&self.endpoint).await?;
             let mut findings =
                 admin::auth_server_role::findings(&endpoint, &self.options, storage).await?;
             if !self.options.is_audit {
-                findings.extend(admin::change_feed::obstacle(endpoint.for_change_feed()).await);
+                findings
+                    .extend(admin::change_feed_check::obstacle(endpoint.for_change_feed()).await);
             }
             Ok(findings)
         })
     }
 
     fn missing_change_feed(&self) -> BoxedFuture<'_, Option<String>> {
-        Box::pin(admin::change_feed::missing(self.endpoint.for_change_feed()))
+        Box::pin(admin::change_feed_check::missing(
+            self.endpoint.for_change_feed(),
+        ))
     }
 
     fn findings(&self) -> BoxedFuture<'_, Vec<CheckFinding>> {
         Box::pin(async {
             Ok(match self.side {
-                PipelineSide::Source => check::source(&self.options).await,
-                PipelineSide::Sink => check::destination(&self.options).await,
+                PipelineSide::Source => preflight_checks::source(&self.options).await,
+                PipelineSide::Sink => preflight_checks::destination(&self.options).await,
             })
         })
     }
@@ -251,12 +255,12 @@ impl BackendInspector for PostgresInspector {
             let own = self.endpoint.session(&SessionSettings::READ).await?;
             match (self.side, &self.raw_source) {
                 (PipelineSide::Source, _) => {
-                    uncompared_data::of_source(&own, &patterns, count).await
+                    unverified_data::of_source(&own, &patterns, count).await
                 }
                 (PipelineSide::Sink, None) => Ok(Vec::new()),
                 (PipelineSide::Sink, Some(source)) => {
                     let source = source.session(&SessionSettings::READ).await?;
-                    uncompared_data::of_destination(
+                    unverified_data::of_destination(
                         &source,
                         &own,
                         &ReplicatedTableScope::Raw(patterns),
@@ -271,7 +275,7 @@ impl BackendInspector for PostgresInspector {
     fn facts<'a>(&'a self, tables: &'a [Arc<SourceTable>]) -> BoxedFuture<'a, EndpointSummary> {
         Box::pin(async {
             let client = self.endpoint.borrow().await?;
-            let (clock, encoding) = admin::side_summary::clock_and_encoding(&client).await?;
+            let (clock, encoding) = admin::endpoint_summary::clock_and_encoding(&client).await?;
             let clock_ahead = Some(clock);
             // The encoding, and objects such as triggers, matter only in the raw layout: Teleport's items are bytes,
             // and driftless creates all of Teleport's tables. Audit events from another backend have no tables to
@@ -309,7 +313,7 @@ impl ReplicationSlotAdmin for PostgresInspector {
     fn inbound_pipeline<'a>(&'a self, place: &'a str) -> BoxedFuture<'a, Option<String>> {
         Box::pin(async move {
             let client = self.endpoint.borrow().await?;
-            ledger::feeder(&client, place)
+            checkpoint_records::feeder(&client, place)
                 .await
                 .inspect(|_| client.give_back())
         })
@@ -342,7 +346,7 @@ struct SinkDatabase {
 impl DatabaseAdmin for SinkDatabase {
     fn exists(&self) -> BoxedFuture<'_, bool> {
         Box::pin(async {
-            Ok(admin::database::missing(
+            Ok(admin::create_database::missing(
                 &self.follower.destination.endpoint,
                 self.options.database_layout(),
             )
@@ -352,7 +356,7 @@ impl DatabaseAdmin for SinkDatabase {
     }
 
     fn create(&self) -> BoxedFuture<'_, ()> {
-        Box::pin(admin::database::create_if_missing(
+        Box::pin(admin::create_database::create_if_missing(
             &self.follower.destination.endpoint,
             self.options.database_layout(),
         ))
@@ -417,7 +421,7 @@ impl PostgresInspector {
 
     async fn read_identity(&self) -> Result<Option<String>> {
         let client = self.endpoint.borrow().await?;
-        admin::head::database_id(&client)
+        admin::wal_head::database_id(&client)
             .await
             .inspect(|_| client.give_back())
     }
@@ -444,8 +448,11 @@ impl PostgresInspector {
         };
         let what = format!("replication slot {slot}");
         let first = if self.options.manage_slot {
-            outcome(&what, admin::slot::drop(&client, &slot).await?)
-        } else if admin::slot::inspect(&client, &slot).await?.is_some() {
+            outcome(&what, admin::replication_slot::drop(&client, &slot).await?)
+        } else if admin::replication_slot::inspect(&client, &slot)
+            .await?
+            .is_some()
+        {
             // This is an error, because a slot that remains keeps the server from removing WAL.
             unmanaged(
                 FindingSeverity::Error,

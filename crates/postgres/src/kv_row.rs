@@ -16,12 +16,12 @@ use driftless_core::error::{Error, Result};
 use driftless_core::model::{BackendItem, UnixMicros};
 use uuid::Uuid;
 
-use crate::body::{self, ColumnValue, ColumnValueIter};
+use crate::row_body::{self, ColumnValue, ColumnValueIter};
 use crate::sql_name::qualified;
-use crate::table_shape::{
+use crate::table_definition::{
     ColumnDefinition, IndexDefinition, ReplicaIdentity, TableConstraint, TableDefinition,
 };
-use crate::wire::frames::EPOCH_MICROS;
+use crate::wire::message_framing::EPOCH_MICROS;
 
 /// Namespace of the UUIDs that replace revisions in another form, such as etcd's numbers.
 const REVISION_NAMESPACE: Uuid = Uuid::from_u128(0x9d1c_1f5e_70c6_4f3b_9a56_5a0e_6d2f_b3c1);
@@ -156,8 +156,10 @@ impl KvColumnIndexes {
             .as_ref()
             .map_or(ColumnValue::Null, |at| ColumnValue::Binary(at));
         columns[self.revision] = ColumnValue::Binary(revision.as_bytes());
-        body::begin(out, 4);
-        columns.into_iter().for_each(|value| body::push(out, value));
+        row_body::begin(out, 4);
+        columns
+            .into_iter()
+            .for_each(|value| row_body::push(out, value));
     }
 
     /// Converts the row `body` to binary form and appends it to `out`. Servers before version 14 stream text. Omitted
@@ -166,19 +168,19 @@ impl KvColumnIndexes {
     /// # Errors
     /// Corrupt if `body` is not a row of `kv`.
     pub(crate) fn to_binary(self, body: &[u8], out: &mut Vec<u8>) -> Result<()> {
-        body::begin(out, 4);
+        row_body::begin(out, 4);
         for (index, value) in ColumnValueIter::expect(body, 4)?.enumerate() {
             let value = value?;
             match value {
                 ColumnValue::Text(_) if index == self.expires => {
                     let at = expires_of(value)?.unwrap_or(i64::MAX);
-                    body::push(out, ColumnValue::Binary(&at.to_be_bytes()));
+                    row_body::push(out, ColumnValue::Binary(&at.to_be_bytes()));
                 }
                 ColumnValue::Text(_) if index == self.revision => {
-                    body::push(out, ColumnValue::Binary(revision_of(value)?.as_bytes()));
+                    row_body::push(out, ColumnValue::Binary(revision_of(value)?.as_bytes()));
                 }
-                ColumnValue::Text(_) => body::push(out, ColumnValue::Binary(&bytea(value)?)),
-                _ => body::push(out, value),
+                ColumnValue::Text(_) => row_body::push(out, ColumnValue::Binary(&bytea(value)?)),
+                _ => row_body::push(out, value),
             }
         }
         Ok(())
@@ -236,7 +238,7 @@ impl KvColumnIndexes {
         value: Option<&[u8]>,
         out: &mut Vec<u8>,
     ) -> Result<()> {
-        body::begin(out, 4);
+        row_body::begin(out, 4);
         for (index, column) in ColumnValueIter::expect(body, 4)?.enumerate() {
             let other = if index == self.key {
                 key
@@ -245,12 +247,12 @@ impl KvColumnIndexes {
             };
             match (column?, other) {
                 (ColumnValue::Text(_), Some(bytes)) => {
-                    body::push(out, ColumnValue::Text(&hex(bytes)))
+                    row_body::push(out, ColumnValue::Text(&hex(bytes)))
                 }
                 (ColumnValue::Binary(_) | ColumnValue::Null, Some(bytes)) => {
-                    body::push(out, ColumnValue::Binary(bytes))
+                    row_body::push(out, ColumnValue::Binary(bytes))
                 }
-                (column, _) => body::push(out, column),
+                (column, _) => row_body::push(out, column),
             }
         }
         Ok(())
@@ -373,7 +375,7 @@ mod tests {
     fn body(key: &[u8], item: &BackendItem) -> Vec<u8> {
         let mut out = Vec::new();
         kv().from_item(key, item, &mut out);
-        body::check(&shape("public"), &out).unwrap();
+        row_body::check(&shape("public"), &out).unwrap();
         out
     }
 
@@ -387,10 +389,10 @@ mod tests {
 
     fn text(values: [ColumnValue<'_>; 4]) -> Vec<u8> {
         let mut out = Vec::new();
-        body::begin(&mut out, 4);
+        row_body::begin(&mut out, 4);
         values
             .into_iter()
-            .for_each(|value| body::push(&mut out, value));
+            .for_each(|value| row_body::push(&mut out, value));
         out
     }
 
@@ -543,7 +545,7 @@ mod tests {
             let body = body(&key, &item);
             prop_assert_eq!(kv().to_item(&body).unwrap(), item);
             let mut cut = Vec::new();
-            body::key_of(&shape("public"), &body, &mut cut).unwrap();
+            row_body::key_of(&shape("public"), &body, &mut cut).unwrap();
             prop_assert_eq!(cut, key);
         }
 

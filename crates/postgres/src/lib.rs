@@ -4,42 +4,41 @@
 //!
 //! 1. `settings` reads the configuration, and `endpoint` opens a side with it.
 //! 2. [`sink`] receives a stream, through one `writer` per lane. A lane gets a fixed share of the keys. [`store`] reads
-//!    the rows that exist. `source` opens the [`stream`], which follows the changes. [`check`] tells the operator what is
+//!    the rows that exist. `source` opens the [`stream`], which follows the changes. [`preflight_checks`] tells the operator what is
 //!    wrong. `scratch` makes the databases of drills.
 //! 3. `columns` shows rows as JSON. `convert` converts Teleport's items, and `audit` the rows of its audit log.
 //! 4. [`raw`] holds what only arbitrary schemas need, such as a copy of the schema, new columns and sequences.
-//! 5. [`ledger`] holds driftless' own records in a `destination`.
+//! 5. [`checkpoint_records`] holds driftless' own records in a `destination`.
 //! 6. [`admin`] manages the replication slot and the publication. It finds the head (the end of the server's log), and
 //!    takes pins (positions from which the server keeps all changes). [`catalog`] reads table definitions from a server.
 //! 7. [`connect`] connects with the `options` of one endpoint. [`session`] keeps the sessions between queries, and
 //!    [`errors`] translates their errors.
-//! 8. [`kv_row`] is a row of Teleport's table. [`body`] encodes rows, in both the Teleport and the raw layout, and
+//! 8. [`kv_row`] is a row of Teleport's table. [`row_body`] encodes rows, in both the Teleport and the raw layout, and
 //!    `column_arrays` encodes them as parameters. [`wire`] decodes the bytes of the replication stream.
-//! 9. [`table_shape`] is a table's definition, and `sql_name` its name. `fingerprint` compares definitions.
+//! 9. [`table_definition`] is a table's definition, and `sql_name` its name. `fingerprint` compares definitions.
 //!
 //! Of driftless, this crate uses only `driftless-core`. Start at [`REGISTRATION`].
 #![warn(unreachable_pub)]
 
 pub mod admin;
-mod audit;
-pub mod body;
+mod audit_codec;
 pub mod catalog;
-pub mod check;
+pub mod checkpoint_records;
 mod column_arrays;
-mod columns;
+mod column_reader;
 pub mod connect;
 mod convert;
 mod destination;
 mod endpoint;
 pub mod errors;
-mod fingerprint;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzzing;
 pub mod kv_row;
-pub mod ledger;
 mod options;
+pub mod preflight_checks;
 pub mod raw;
-mod scratch;
+pub mod row_body;
+mod scratch_store;
 pub mod session;
 mod settings;
 pub mod sink;
@@ -47,7 +46,8 @@ mod source;
 mod sql_name;
 pub mod store;
 pub mod stream;
-pub mod table_shape;
+pub mod table_definition;
+mod table_fingerprint;
 pub mod wire;
 mod writer;
 
@@ -72,5 +72,5 @@ pub const REGISTRATION: BackendRegistration = BackendRegistration {
     read: settings::read,
     codec: |_| Ok(Arc::new(convert::PostgresItemCodec::new()?)),
     raw: Some(|_| Arc::new(convert::RawPostgresConverter::default())),
-    events: Some(|| Ok(Arc::new(audit::PostgresAuditCodec::new()))),
+    events: Some(|| Ok(Arc::new(audit_codec::PostgresAuditCodec::new()))),
 };

@@ -7,7 +7,7 @@ use std::fmt;
 use std::path::PathBuf;
 
 use driftless_core::model::{DataLayout, EventRetention};
-use driftless_core::timing::TimingSettings;
+use driftless_core::timing_settings::TimingSettings;
 use driftless_core::yaml::SecretString;
 use sha2::{Digest, Sha256};
 
@@ -75,7 +75,7 @@ pub struct PostgresOptions {
     /// Whether driftless reads this source into a local journal. If so, the slot may retain up to twice
     /// `max_retained`, as long as the slot's confirmed position keeps advancing.
     pub is_journaled: bool,
-    /// Whether this source's definitions have their [`crate::table_shape::CreateTableScript`].
+    /// Whether this source's definitions have their [`crate::table_definition::CreateTableScript`].
     pub records_schema: bool,
     /// The periods, and the limits for an answer.
     pub timing: TimingSettings,

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use driftless_core::convert::columns::ColumnReader;
+use driftless_core::convert::column_reader::ColumnReader;
 use driftless_core::endpoint::{
     BackendRegistration, EndpointSettings, PipelineOptions, PipelineSide, SinkEndpoint,
     SourceCharacteristics, SourceEndpoint, settings_of,
@@ -12,9 +12,9 @@ use driftless_core::model::{DataLayout, DatasetKind, EventRetention};
 use driftless_core::yaml::ConfigSection;
 use serde_json::Value;
 
-use crate::columns::PostgresColumnReader;
+use crate::column_reader::PostgresColumnReader;
 use crate::connect::dsn_parser;
-use crate::{AuthMode, PostgresOptions, audit, endpoint};
+use crate::{AuthMode, PostgresOptions, audit_codec, endpoint};
 
 /// The values of `auth_mode`.
 const AUTH_MODES: [(&str, AuthMode); 4] = [
@@ -192,7 +192,10 @@ fn audit_tables(keys: &ConfigSection<'_>) -> Result<Vec<String>> {
             "works only with `layout: raw`; `layout: audit` has fixed tables",
         ));
     }
-    Ok(vec![audit::EVENTS.to_owned(), audit::VERSIONS.to_owned()])
+    Ok(vec![
+        audit_codec::EVENTS.to_owned(),
+        audit_codec::VERSIONS.to_owned(),
+    ])
 }
 
 fn tables(keys: &ConfigSection<'_>, layout: DataLayout, side: PipelineSide) -> Result<Vec<String>> {

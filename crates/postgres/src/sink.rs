@@ -6,11 +6,11 @@
 //! database. In a table that the sink did not create, it only adds the source's new columns, and alters nothing else.
 
 pub(crate) mod build_tables;
-pub(crate) mod claim;
-pub mod forget;
+pub mod forget_pipeline;
 pub(crate) mod keepalive;
-pub mod preflight;
-mod table_survey;
+pub(crate) mod lane_claim;
+pub mod sink_preflight;
+mod table_compatibility;
 pub mod teleport_tables;
 
 use std::sync::Arc;
@@ -24,12 +24,12 @@ use driftless_core::sink::{CommitLimits, Sink, SinkWriter};
 use driftless_core::source::BoxedFuture;
 use driftless_core::store::RowStore;
 
-use self::table_survey::UpcomingRowOrigin;
-use crate::destination::session::refuse_standby;
-use crate::destination::{DestinationDatabase, locks};
+use self::table_compatibility::UpcomingRowOrigin;
+use crate::destination::destination_session::refuse_standby;
+use crate::destination::{DestinationDatabase, lock_waits};
 use crate::raw::schema_follower::SchemaCopyingDestination;
 use crate::writer::{PostgresWriter, commits_in_flight};
-use crate::{PostgresOptions, ledger};
+use crate::{PostgresOptions, checkpoint_records};
 
 /// LIMIT: changes in one commit. Each change needs some memory that [`BYTES`] does not count.
 const CHANGES: usize = 32_768;
@@ -69,13 +69,13 @@ impl PostgresSink {
         }
     }
 
-    /// Awaits `work`, and reports a long wait: see [`locks::watched`].
+    /// Awaits `work`, and reports a long wait: see [`lock_waits::watched`].
     fn watched<'a, T: 'a>(
         &'a self,
         what: &'static str,
         work: impl Future<Output = Result<T>> + Send + 'a,
     ) -> BoxedFuture<'a, T> {
-        Box::pin(locks::watched(&self.destination, what, work))
+        Box::pin(lock_waits::watched(&self.destination, what, work))
     }
 }
 
@@ -97,8 +97,10 @@ impl Sink for PostgresSink {
     fn inspect<'a>(&'a self, pipeline: &'a PipelineId) -> BoxedFuture<'a, Option<PipelineRecord>> {
         self.watched("the destination's records", async move {
             let client = self.destination.endpoint.borrow().await?;
-            let (primary, record) =
-                tokio::join!(refuse_standby(&client), ledger::inspect(&client, pipeline));
+            let (primary, record) = tokio::join!(
+                refuse_standby(&client),
+                checkpoint_records::inspect(&client, pipeline)
+            );
             primary.and(record).inspect(|_| client.give_back())
         })
     }
@@ -110,7 +112,7 @@ impl Sink for PostgresSink {
         self.watched(
             "the destination to accept the claim of the pipeline",
             async move {
-                let (record, lane) = claim::claim(&self.follower, claim).await?;
+                let (record, lane) = lane_claim::claim(&self.follower, claim).await?;
                 Ok((
                     record,
                     Box::new(PostgresWriter::start(lane)) as Box<dyn SinkWriter>,
@@ -153,7 +155,7 @@ impl Sink for PostgresSink {
     ) -> BoxedFuture<'a, Vec<CheckFinding>> {
         self.watched(
             "the destination's tables",
-            preflight::preflight(&self.follower, claim, tables, load),
+            sink_preflight::preflight(&self.follower, claim, tables, load),
         )
     }
 
@@ -176,7 +178,7 @@ impl Sink for PostgresSink {
         pipeline: &'a PipelineId,
         seen: &'a PipelineRecord,
     ) -> BoxedFuture<'a, ()> {
-        Box::pin(forget::forget(&self.destination, pipeline, seen))
+        Box::pin(forget_pipeline::forget(&self.destination, pipeline, seen))
     }
 }
 
@@ -184,8 +186,10 @@ impl ControlRecordStore for PostgresSink {
     fn load(&self) -> BoxedFuture<'_, Option<String>> {
         self.watched("the destination's records", async move {
             let client = self.destination.endpoint.borrow().await?;
-            let (primary, record) =
-                tokio::join!(refuse_standby(&client), ledger::load_control(&client));
+            let (primary, record) = tokio::join!(
+                refuse_standby(&client),
+                checkpoint_records::load_control(&client)
+            );
             primary.and(record).inspect(|_| client.give_back())
         })
     }
@@ -193,7 +197,7 @@ impl ControlRecordStore for PostgresSink {
     fn swap<'a>(&'a self, seen: Option<&'a str>, new: &'a str) -> BoxedFuture<'a, bool> {
         self.watched(
             "the destination's records",
-            claim::swap_control(&self.destination, seen, new),
+            lane_claim::swap_control(&self.destination, seen, new),
         )
     }
 }

@@ -14,9 +14,9 @@ use driftless_core::source::{BoxedFuture, ChangeObserver, ChangeStream, Source};
 use parking_lot::Mutex;
 use tokio_postgres::Client;
 
-use crate::admin::head::{self, ServerIdentity, WalHeadTracker};
 use crate::admin::server_settings::{ServerSettings, require_decoding, waits_for};
-use crate::admin::{publication, resume_check, slot, snapshot_position};
+use crate::admin::wal_head::{self, ServerIdentity, WalHeadTracker};
+use crate::admin::{publication, replication_slot, resume_check, snapshot_position};
 use crate::catalog::{self, CatalogReadPurpose, ReplicatedTableScope};
 use crate::connect::feed_connections::{ChangeFeedConnections, PreopenedConnections};
 use crate::connect::{PostgresConnector, ReplicationConnection};
@@ -26,11 +26,11 @@ use crate::raw::schema::table_scripts::TableScriptCache;
 use crate::session::{PooledSession, TypedQueries as _};
 use crate::sql_name::TableName;
 use crate::stream::catalog_reader::StreamCatalogReader;
-use crate::stream::receiver::{self, ReplicationParameters};
+use crate::stream::change_observer::PostgresChangeObserver;
+use crate::stream::change_stream::PostgresChangeStream;
 use crate::stream::slot_monitor::SlotMonitor;
-use crate::stream::spectator::PostgresChangeObserver;
-use crate::stream::table_changes::{self, TableStates};
-use crate::stream::tail::PostgresChangeStream;
+use crate::stream::unpublished_tables::{self, TableStates};
+use crate::stream::wal_receiver::{self, ReplicationParameters};
 use crate::wire::Lsn;
 
 /// LIMIT: how long to wait until the previous replication connection is closed. That normally takes a second at most.
@@ -86,7 +86,7 @@ impl PostgresSource {
     }
 
     async fn identify(&self, conn: &mut ReplicationConnection) -> Result<ServerIdentity> {
-        let identity = head::identify(conn).await?;
+        let identity = wal_head::identify(conn).await?;
         *self.identity.lock() = Some(identity.clone());
         Ok(identity)
     }
@@ -96,7 +96,7 @@ impl PostgresSource {
         let slot = self.options.slot();
         Ok(match known {
             Some(identity) => identity.partition(&slot),
-            None => match head::database_id(client).await? {
+            None => match wal_head::database_id(client).await? {
                 Some(database) => PartitionId::new(format!("{database}/{slot}")),
                 None => self
                     .identify(&mut self.feed.replication().await?)
@@ -137,9 +137,9 @@ impl PostgresSource {
                 &*self.options.publication(),
                 self.options.manage_publication,
             );
-            table_changes::pinnable(&client, publication, &found, &self.watch.stale()).await?
+            unpublished_tables::pinnable(&client, publication, &found, &self.watch.stale()).await?
         } else {
-            table_changes::states(&found.all()?)
+            unpublished_tables::states(&found.all()?)
         };
         let names: Vec<TableName> = tables.keys().cloned().collect();
         client.give_back();
@@ -196,7 +196,7 @@ impl PostgresSource {
             .is_some_and(|value| value == "on");
         let server = async {
             let identity = self.identify(&mut conn).await?;
-            let ancestors = head::ancestors(&mut conn, identity.timeline).await?;
+            let ancestors = wal_head::ancestors(&mut conn, identity.timeline).await?;
             Result::Ok((identity, ancestors))
         };
         let (server, catalog) = tokio::join!(Box::pin(server), Box::pin(catalog));
@@ -210,11 +210,14 @@ impl PostgresSource {
             DataLayout::Cluster => found.all().map_err(Error::blame_server)?,
         };
         // The slot is usually free, and then both questions take one round trip.
-        let (mut state, mut flushed) =
-            tokio::try_join!(slot::inspect(&client, &name), head::flushed(&client))?;
+        let (mut state, mut flushed) = tokio::try_join!(
+            replication_slot::inspect(&client, &name),
+            wal_head::flushed(&client)
+        )?;
         if state.as_ref().is_some_and(|state| state.reader.is_some()) {
-            state = slot::wait_until_free(&client, &name, self.feed.application_name()).await?;
-            flushed = head::flushed(&client).await?;
+            state = replication_slot::wait_until_free(&client, &name, self.feed.application_name())
+                .await?;
+            flushed = wal_head::flushed(&client).await?;
         }
         if let Some(state) = &state {
             snapshot_position::refuse_foreign(state, &name, &identity.database, &self.feed)?;
@@ -253,7 +256,7 @@ impl PostgresSource {
             max_frame: (self.options.memory / CHANGE_SHARE).clamp(FRAME.0, FRAME.1),
         };
         let ReplicationConnection { stream, buf, .. } = conn;
-        let link = receiver::start(stream, &buf, plan).await?;
+        let link = wal_receiver::start(stream, &buf, plan).await?;
         self.watch.tail_opened(&link);
         let partition = identity.partition(&name);
         if scope == ReplicatedTableScope::Teleport && tables.is_empty() {

@@ -47,8 +47,8 @@ use crate::errors::translate;
 use crate::raw::schema::table_scripts::TableScriptCache;
 use crate::raw::sequences;
 use crate::session::{ExportedSnapshotName, SessionSettings, TypedQueries as _};
-use crate::table_shape::TableDefinition;
-use crate::{PostgresSource, fingerprint};
+use crate::table_definition::TableDefinition;
+use crate::{PostgresSource, table_fingerprint};
 
 /// LIMIT: a store's sessions in use: one for each open statement, and two for everything else. Each [`SortedKeyRun`] opens
 /// one more session, which does not count.
@@ -607,13 +607,13 @@ impl RowStore for PostgresStore {
         let plan = self.cached_plan(&table.name);
         let fingerprint = plan
             .as_ref()
-            .map(|plan| fingerprint::of(&plan.shape))
+            .map(|plan| table_fingerprint::of(&plan.shape))
             .unwrap_or_default();
-        let definition = plan.and_then(|plan| fingerprint::definition(&plan.shape));
+        let definition = plan.and_then(|plan| table_fingerprint::definition(&plan.shape));
         Some(TableFingerprint {
             id,
             fingerprint,
-            is_continuous: fingerprint::is_gapless,
+            is_continuous: table_fingerprint::is_gapless,
             definition,
         })
     }

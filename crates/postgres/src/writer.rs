@@ -3,24 +3,24 @@
 //! A task owns the lane. So a commit continues even if its caller drops the future, and commits run in the order of the
 //! calls.
 //!
-//! - [`lane`] is the commit protocol. [`commits_in_flight`] keeps several commits in flight, and [`fence`] ends the
+//! - [`commit_protocol`] is the commit protocol. [`commits_in_flight`] keeps several commits in flight, and [`owner_fencing`] ends the
 //!   sessions of a lane's previous owner.
-//! - [`apply`] turns changes into statements, and [`row_sender`] sends their rows. [`sql`] builds the statements' text.
-//! - [`table_binding`] and [`binding_cache`] match the source's tables with the destination's.
-//! - [`conflicts`] decides between conflicting rows.
+//! - [`apply_changes`] turns changes into statements, and [`row_sender`] sends their rows. [`statement_builder`] builds the statements' text.
+//! - [`column_mapping`] and [`column_mapping_cache`] match the source's tables with the destination's.
+//! - [`constraint_conflicts`] decides between conflicting rows.
 
-pub(crate) mod apply;
-pub(crate) mod binding_cache;
+pub(crate) mod apply_changes;
+pub(crate) mod changes_by_table;
+pub(crate) mod column_mapping;
+pub(crate) mod column_mapping_cache;
+pub(crate) mod commit_protocol;
 pub(crate) mod commits_in_flight;
-pub(crate) mod conflicts;
-pub(crate) mod fence;
+pub(crate) mod constraint_conflicts;
 mod invalid_text;
-pub(crate) mod lane;
+pub(crate) mod owner_fencing;
 pub(crate) mod row_sender;
-pub(crate) mod sorted_changes;
-pub(crate) mod sql;
+pub(crate) mod statement_builder;
 pub(crate) mod statement_pipeline;
-pub(crate) mod table_binding;
 
 use std::sync::Arc;
 
@@ -28,11 +28,11 @@ use driftless_core::error::{Error, Result};
 use driftless_core::model::{ChangeSelection, LaneCommit};
 use driftless_core::sink::SinkWriter;
 use driftless_core::source::BoxedFuture;
-use driftless_core::telemetry::waits::of_pipeline;
+use driftless_core::telemetry::wait_registry::of_pipeline;
 use tokio::sync::{mpsc, oneshot};
 
-use self::lane::PostgresLaneWriter;
-use crate::destination::{DestinationDatabase, locks};
+use self::commit_protocol::PostgresLaneWriter;
+use crate::destination::{DestinationDatabase, lock_waits};
 
 /// Sends a job's result to the caller, which may have stopped waiting for it.
 type JobResultSender = oneshot::Sender<Result<()>>;
@@ -74,7 +74,7 @@ impl PostgresWriter {
         Box::pin(async move {
             sent?;
             let answer = async { answer.await.unwrap_or_else(|_| Err(stopped())) };
-            locks::watched(&destination, what, answer).await
+            lock_waits::watched(&destination, what, answer).await
         })
     }
 }

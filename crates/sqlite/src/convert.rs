@@ -6,17 +6,17 @@ use driftless_core::convert::{ItemBodyEditor, ItemCodec};
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{BackendItem, RowChange, UnixMicros};
 
-use crate::body;
+use crate::row_body;
 
 pub(crate) struct SqliteItemCodec;
 
 impl ItemBodyEditor for SqliteItemCodec {
     fn expires(&self, row: RowChange<'_>) -> Result<Option<bool>> {
-        body::expires(row.body).map(Some)
+        row_body::expires(row.body).map(Some)
     }
 
     fn value<'a>(&self, row: RowChange<'a>) -> Result<Option<Cow<'a, [u8]>>> {
-        body::value(row.body).map(|value| Some(Cow::Borrowed(value)))
+        row_body::value(row.body).map(|value| Some(Cow::Borrowed(value)))
     }
 
     fn rewrite(
@@ -28,14 +28,14 @@ impl ItemBodyEditor for SqliteItemCodec {
     ) -> Result<bool> {
         // The body does not contain the key, so a new key does not change the body.
         value.map_or(Ok(false), |value| {
-            body::with_value(row.body, value, out).map(|()| true)
+            row_body::with_value(row.body, value, out).map(|()| true)
         })
     }
 }
 
 impl ItemCodec for SqliteItemCodec {
     fn item(&self, row: RowChange<'_>) -> Result<BackendItem> {
-        body::to_item(row.body)
+        row_body::to_item(row.body)
     }
 
     fn encode(
@@ -45,15 +45,15 @@ impl ItemCodec for SqliteItemCodec {
         _: UnixMicros,
         out: &mut Vec<u8>,
     ) -> Result<()> {
-        body::from_item(item, row.at, out)
+        row_body::from_item(item, row.at, out)
     }
 
     fn expired(&self, row: RowChange<'_>, now: UnixMicros) -> Result<bool> {
-        body::expired(row.body, now)
+        row_body::expired(row.body, now)
     }
 
     fn same(&self, source: RowChange<'_>, sink: RowChange<'_>) -> Result<bool> {
-        body::same(source.body, sink.body)
+        row_body::same(source.body, sink.body)
     }
 
     fn fill(&self, _: RowChange<'_>, _: RowChange<'_>, _: &mut Vec<u8>) -> Result<bool> {

@@ -10,10 +10,12 @@ use driftless_core::polling_source;
 use driftless_core::source::BoxedFuture;
 use driftless_core::store::RowStore;
 
+use crate::file_reader::{SqliteFileReader, blocking};
 use crate::path_check::locate;
 use crate::polled_source;
-use crate::reader::{SqliteFileReader, blocking};
-use crate::{SqliteOptions, SqlitePipelineSide, SqliteSink, SqliteSource, SqliteStore, check};
+use crate::{
+    SqliteOptions, SqlitePipelineSide, SqliteSink, SqliteSource, SqliteStore, preflight_checks,
+};
 
 /// Opens the backend in `options.path` as a source: by its log, or with `events_off` by passes.
 ///
@@ -101,10 +103,12 @@ impl BackendInspector for SqliteInspector {
 
     fn damage(&self) -> BoxedFuture<'_, Option<String>> {
         let reader = self.reader();
-        Box::pin(blocking(move || match check::is_damaged(&reader) {
-            Ok(false) => Ok(None),
-            Err(error) if error.kind() != ErrorKind::Corrupt => Err(error),
-            Ok(true) | Err(_) => Ok(Some("its file fails `pragma integrity_check`".to_owned())),
+        Box::pin(blocking(move || {
+            match preflight_checks::is_damaged(&reader) {
+                Ok(false) => Ok(None),
+                Err(error) if error.kind() != ErrorKind::Corrupt => Err(error),
+                Ok(true) | Err(_) => Ok(Some("its file fails `pragma integrity_check`".to_owned())),
+            }
         }))
     }
 
@@ -112,8 +116,8 @@ impl BackendInspector for SqliteInspector {
         // This blocks while it reads a local file, but only for a moment, and the command has nothing else to do.
         Box::pin(async {
             Ok(match self.role {
-                SqlitePipelineSide::Source => check::source(&self.options),
-                SqlitePipelineSide::Sink => check::sink(&self.options),
+                SqlitePipelineSide::Source => preflight_checks::source(&self.options),
+                SqlitePipelineSide::Sink => preflight_checks::sink(&self.options),
             })
         })
     }

@@ -10,11 +10,11 @@ use driftless_core::model::UnixMicros;
 use rusqlite::Params;
 use rusqlite::types::ValueRef;
 
+use crate::create_tables::has_table;
 use crate::errors::translate_error;
+use crate::file_reader::ReadTransaction;
 use crate::log_continuity::{EventLogPosition, EventLogRow, EventTableState};
-use crate::reader::ReadTransaction;
 use crate::row_buffer::{RowBuffer, SqliteTextKey};
-use crate::schema::has_table;
 use crate::time_format;
 
 const ATTEMPT: &str = "read table events";

@@ -5,7 +5,7 @@ use driftless_core::model::Position;
 use driftless_core::store::{ScanRange, bounds};
 
 use crate::errors::translate_error;
-use crate::reader::ReadTransaction;
+use crate::file_reader::ReadTransaction;
 use crate::row_buffer::{RowBuffer, SqliteTextKey};
 
 pub(crate) struct KeyRangePage {

@@ -7,23 +7,23 @@
 //! Of driftless, this crate uses only `driftless-core`. Start at [`REGISTRATION`].
 #![warn(unreachable_pub)]
 
-pub mod body;
-pub mod check;
+mod checkpoint_records;
 mod clock;
 mod convert;
+mod create_tables;
 mod endpoint;
 mod errors;
 mod event_table;
+mod file_reader;
 mod file_watcher;
 mod key_range_page;
-mod ledger;
 pub mod log_continuity;
 mod options;
 mod path_check;
 mod polled_source;
-mod reader;
+pub mod preflight_checks;
+pub mod row_body;
 mod row_buffer;
-mod schema;
 mod settings;
 mod sink;
 mod source;

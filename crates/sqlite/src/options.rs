@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use driftless_core::timing::TimingSettings;
+use driftless_core::timing_settings::TimingSettings;
 
 /// The side of a pipeline on which the file is. It decides whether a missing file or table is an error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

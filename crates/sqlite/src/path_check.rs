@@ -11,9 +11,9 @@ use driftless_core::error::{Error, ErrorKind, Result};
 use rusqlite::{Connection, ErrorCode, OpenFlags};
 
 use crate::errors::translate_error;
+use crate::file_reader::{SqliteFileReader, uri};
 use crate::file_watcher::FileChangeWatcher;
 use crate::options::{SqliteOptions, SqlitePipelineSide};
-use crate::reader::{SqliteFileReader, uri};
 
 /// Checks the path of a backend and returns a reader of its file; `None` for a sink that does not exist yet.
 pub(crate) fn locate(

@@ -10,8 +10,8 @@ use driftless_core::polling_source::{
 use driftless_core::source::BoxedFuture;
 use driftless_core::store::RowStore;
 
+use crate::file_reader::{SqliteFileReader, blocking};
 use crate::options::SqliteOptions;
-use crate::reader::{SqliteFileReader, blocking};
 
 pub(crate) fn passes(
     name: String,

@@ -6,8 +6,8 @@ use driftless_core::model::{ChangeBatch, ChangeOp, UnixMicros};
 use rusqlite::ToSql;
 use rusqlite::types::{ToSqlOutput, ValueRef};
 
-use crate::body::SqliteRowBody;
 use crate::errors::translate_error;
+use crate::row_body::SqliteRowBody;
 use crate::time_format;
 
 struct RowBufferEntry {

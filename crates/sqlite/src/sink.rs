@@ -17,7 +17,7 @@ use std::sync::Arc;
 
 use driftless_core::control_record::ControlRecordStore;
 use driftless_core::error::{Error, Result};
-use driftless_core::ledger::refuse_if_claimed;
+use driftless_core::lane_ownership::refuse_if_claimed;
 use driftless_core::model::{
     CheckFinding, LaneClaim, LaneRecord, PipelineId, PipelineRecord, SourceTable,
 };
@@ -26,11 +26,11 @@ use driftless_core::source::BoxedFuture;
 use rusqlite::{Connection, OptionalExtension as _, TransactionBehavior};
 
 use crate::errors::translate_error;
+use crate::file_reader::blocking;
 use crate::options::{JournalMode, SqliteOptions, SqlitePipelineSide};
 use crate::path_check::{connect, locate, locate_early};
-use crate::reader::blocking;
 use crate::writer::SqliteWriter;
-use crate::{ledger, schema};
+use crate::{checkpoint_records, create_tables};
 
 /// One SQLite file as a destination.
 pub struct SqliteSink {
@@ -74,10 +74,10 @@ impl Sink for SqliteSink {
             };
             reader.read(
                 "read the record of a pipeline",
-                |view| match schema::has_ours(view.connection)
+                |view| match create_tables::has_ours(view.connection)
                     .map_err(|error| translate_error("look for driftless' tables", error))?
                 {
-                    true => ledger::inspect(view.connection, &pipeline),
+                    true => checkpoint_records::inspect(view.connection, &pipeline),
                     false => Ok(None),
                 },
             )
@@ -111,10 +111,10 @@ impl Sink for SqliteSink {
                 return Ok(Vec::new());
             };
             reader.read(&attempt, |view| {
-                if schema::has_ours(view.connection)
+                if create_tables::has_ours(view.connection)
                     .map_err(|error| translate_error("look for driftless' tables", error))?
                 {
-                    ledger::admit(view.connection, &claim, &attempt)?;
+                    checkpoint_records::admit(view.connection, &claim, &attempt)?;
                 }
                 Ok(Vec::new())
             })
@@ -203,7 +203,7 @@ impl ControlRecordStore for SqliteSink {
 }
 
 fn control_record(connection: &Connection) -> rusqlite::Result<Option<String>> {
-    if !schema::has_table(connection, "driftless_control")? {
+    if !create_tables::has_table(connection, "driftless_control")? {
         return Ok(None);
     }
     connection
@@ -227,13 +227,13 @@ fn forget(options: &SqliteOptions, pipeline: &PipelineId, seen: &PipelineRecord)
     let transaction = connection
         .transaction_with_behavior(TransactionBehavior::Immediate)
         .map_err(failed)?;
-    if !schema::has_ours(&transaction).map_err(failed)? {
+    if !create_tables::has_ours(&transaction).map_err(failed)? {
         return Ok(());
     }
-    if let Some(known) = ledger::inspect(&transaction, pipeline)? {
+    if let Some(known) = checkpoint_records::inspect(&transaction, pipeline)? {
         refuse_if_claimed(pipeline, seen, &known)?;
     }
-    schema::forget(&transaction, pipeline.as_str()).map_err(failed)?;
+    create_tables::forget(&transaction, pipeline.as_str()).map_err(failed)?;
     transaction.commit().map_err(failed)
 }
 
@@ -253,12 +253,12 @@ fn claim_lane(options: &SqliteOptions, claim: &LaneClaim) -> Result<(LaneRecord,
                 error,
             )
         })?;
-    let made = schema::create(&transaction)
+    let made = create_tables::create(&transaction)
         .map_err(|error| translate_error(&format!("create the tables to {attempt}"), error))?;
     if made {
-        ledger::mark_replaced(&transaction)?;
+        checkpoint_records::mark_replaced(&transaction)?;
     }
-    let taken = ledger::claim(&transaction, claim)?;
+    let taken = checkpoint_records::claim(&transaction, claim)?;
     transaction
         .commit()
         .map_err(|error| translate_error(attempt, error))?;

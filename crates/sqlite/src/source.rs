@@ -19,13 +19,13 @@ use parking_lot::{Mutex, MutexGuard};
 
 use crate::clock::now;
 use crate::event_table;
+use crate::file_reader::{SqliteFileReader, blocking, no_table};
 use crate::file_watcher::{FileId, FileSignature};
 use crate::log_continuity::{EventLogContinuity, EventLogPosition, LastSeenLogEnd, judge};
 use crate::options::{SqliteOptions, SqlitePipelineSide};
 use crate::path_check::locate_early;
-use crate::reader::{SqliteFileReader, blocking, no_table};
-use crate::stream::follow::EventLogFollower;
-use crate::stream::tail::SqliteChangeStream;
+use crate::stream::change_stream::SqliteChangeStream;
+use crate::stream::stream_follower::EventLogFollower;
 
 /// The state that a source shares with its tail.
 #[derive(Default)]

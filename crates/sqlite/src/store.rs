@@ -13,10 +13,10 @@ use driftless_core::store::{RowStore, ScanRange, between};
 use rusqlite::types::ValueRef;
 
 use crate::errors::translate_error;
+use crate::file_reader::{ReadTransaction, SqliteFileReader, blocking, no_table};
 use crate::key_range_page::{KeyRangePage, bounds_of};
 use crate::options::{SqliteOptions, SqlitePipelineSide};
 use crate::path_check::{locate, locate_early};
-use crate::reader::{ReadTransaction, SqliteFileReader, blocking, no_table};
 use crate::row_buffer::{RowBuffer, SqliteTextKey};
 
 /// LIMIT: samples per range when the table is divided. With this many, the sizes of the ranges differ by only some tens

@@ -21,7 +21,7 @@ use std::time::{Duration, Instant};
 use crossbeam_channel::{Receiver, Sender};
 use driftless_core::error::{Error, ErrorKind, Result};
 use driftless_core::failpoint;
-use driftless_core::ledger::CommitSequenceState;
+use driftless_core::lane_ownership::CommitSequenceState;
 use driftless_core::model::{
     ChangeOp, ChangeSelection, Checkpoint, LaneClaim, LaneCommit, LaneRecord, PipelineId,
 };
@@ -31,14 +31,14 @@ use rusqlite::types::{Null, ToSqlOutput};
 use rusqlite::{Connection, params};
 use tokio::sync::oneshot;
 
-use crate::body::SqliteRowBody;
 use crate::clock::now;
 use crate::errors::translate_error;
 use crate::file_watcher::{FileId, file_id};
 use crate::options::SqliteOptions;
 use crate::path_check::connect;
+use crate::row_body::SqliteRowBody;
 use crate::row_buffer::SqliteTextKey;
-use crate::{ledger, time_format};
+use crate::{checkpoint_records, time_format};
 
 /// How long events are kept, here and by Teleport.
 const KEEP_EVENTS: Duration = Duration::from_secs(600);
@@ -160,7 +160,12 @@ impl SqliteWriterThread {
             if !self.open {
                 self.execute("begin immediate")?;
                 self.open = true;
-                ledger::still_ours(self.connected()?, &self.pipeline, self.lane, self.epoch)?;
+                checkpoint_records::still_ours(
+                    self.connected()?,
+                    &self.pipeline,
+                    self.lane,
+                    self.epoch,
+                )?;
             }
             self.apply(changes)
         });
@@ -203,7 +208,7 @@ impl SqliteWriterThread {
             self.execute("begin immediate")?;
         }
         let connection = self.connected()?;
-        let state = ledger::raise_number(
+        let state = checkpoint_records::raise_number(
             connection,
             &self.pipeline,
             self.lane,
@@ -216,12 +221,18 @@ impl SqliteWriterThread {
         }
         self.apply(&commit.changes)?;
         for partition in &commit.forget {
-            ledger::forget(connection, &self.pipeline, self.lane, partition)?;
+            checkpoint_records::forget(connection, &self.pipeline, self.lane, partition)?;
         }
         for (partition, position) in commit.upto.iter() {
             let is_known = self.checkpoint.names(partition) && !commit.forget.contains(partition);
             if !is_known || self.checkpoint.get(partition) < position {
-                ledger::move_to(connection, &self.pipeline, self.lane, partition, position)?;
+                checkpoint_records::move_to(
+                    connection,
+                    &self.pipeline,
+                    self.lane,
+                    partition,
+                    position,
+                )?;
             }
         }
         let trimmed = self.trim()?;
@@ -352,7 +363,7 @@ impl SqliteWriterThread {
         let before = time_format::format(now() - KEEP_EVENTS.as_nanos().cast_signed());
         let sql = "delete from events where id in (select id from events where created < ?1 \
                    and id < (select max(id) from events) order by created limit ?2)";
-        let removed = ledger::execute(
+        let removed = checkpoint_records::execute(
             self.connected()?,
             "remove old events",
             sql,

@@ -21,7 +21,7 @@ use driftless_core::model::{
 use driftless_core::page_reader::PageReader;
 use driftless_core::source::BoxedFuture;
 use driftless_core::store::{RowStore, ScanRange};
-use driftless_core::timing::wall_clock;
+use driftless_core::timing_settings::wall_clock;
 use parking_lot::{Mutex, MutexGuard};
 
 /// The prefix of the keys under which a cluster's auth servers write their heartbeats.

@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use driftless_core::tls::CertificateVerifier;
+use driftless_core::tls_verification::CertificateVerifier;
 use rustls::ClientConfig;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;

@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 
 use driftless_core::convert::ItemBodyEditor;
-use driftless_core::convert::columns::text;
+use driftless_core::convert::column_reader::text;
 use driftless_core::model::{BackendItem, RowChange, key_digest, shown};
 use serde_json::Value;
 

@@ -149,7 +149,7 @@ impl TestSite {
             command.arg("-vvv").env(LISTEN, "127.0.0.1:0");
         }
         command.env(
-            driftless_core::timing::VARIABLE,
+            driftless_core::timing_settings::VARIABLE,
             &*self.timing.lock().unwrap(),
         );
         command.stdin(Stdio::null()).current_dir(self.folder.path());

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use driftless_core::timing::{PeerTimeouts, TaskPeriods, TimingSettings};
+use driftless_core::timing_settings::{PeerTimeouts, TaskPeriods, TimingSettings};
 
 use crate::test_size;
 

@@ -10,15 +10,15 @@ use clap::{
 use clap_complete::Shell;
 use driftless_teleport::change_freeze::shell_word;
 
-mod backup;
-mod failover;
-mod history;
+mod backup_args;
+mod failover_args;
+mod history_args;
 
-pub(crate) use self::backup::{BackupArgs, BackupCommand, HistorySourceArgs, TimelineArg};
-pub(crate) use self::failover::{
+pub(crate) use self::backup_args::{BackupArgs, BackupCommand, HistorySourceArgs, TimelineArg};
+pub(crate) use self::failover_args::{
     DrillArgs, FailbackArgs, ForgetArgs, GateArgs, PromoteArgs, ResumeArgs,
 };
-pub(crate) use self::history::{HistoryArgs, ShowArgs};
+pub(crate) use self::history_args::{HistoryArgs, ShowArgs};
 
 /// The commands in `--help`, by the time at which an operator needs them.
 const GROUPS: [(&str, &[&str]); 4] = [
@@ -510,7 +510,7 @@ pub(crate) struct RestoreArgs {
     pub skip_state: bool,
     /// What the state keeps from later.
     #[command(flatten)]
-    pub choices: backup::RewindChoiceArgs,
+    pub choices: backup_args::RewindChoiceArgs,
     /// Change nothing: read and review the state, and say what would be written where
     #[arg(long)]
     pub dry_run: bool,

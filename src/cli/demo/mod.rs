@@ -4,7 +4,7 @@
 //! Only the cluster is simulated. Each command that the demo shows runs as a process of its own, and the output below
 //! it is that process's. The demo touches nothing outside its folder.
 
-mod cluster;
+mod demo_cluster;
 
 use std::net::{SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
@@ -19,9 +19,9 @@ use serde_json::json;
 use tempfile::TempDir;
 use tokio::process::{Child, Command};
 
-use self::cluster::{DemoCluster, ROLE};
-use crate::cli::exit::ProgramExitCode;
-use crate::cli::print::{ResultPrinter, number};
+use self::demo_cluster::{DemoCluster, ROLE};
+use crate::cli::exit_codes::ProgramExitCode;
+use crate::cli::result_printer::{ResultPrinter, number};
 use crate::cli::{args, signals};
 use crate::commands::init::save;
 use crate::config::BackupKeyring;

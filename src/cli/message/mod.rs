@@ -11,7 +11,7 @@ use std::os::fd::AsFd;
 use std::sync::OnceLock;
 
 use driftless_core::error::RemedyCommand;
-use driftless_core::yaml::write::printable;
+use driftless_core::yaml::yaml_writer::printable;
 use jiff::Timestamp;
 
 use crate::verdict::{LOOK, ProtectionLevel, ProtectionVerdict};

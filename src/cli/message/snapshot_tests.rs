@@ -8,8 +8,8 @@ use driftless_core::error::{CommandObjection, Error};
 use driftless_core::model::{
     BrakeHold, Checkpoint, DetectedDamage, FindingSeverity, HeldDamageBacklog,
 };
-use driftless_engine::admission::{Overrides, WriteRefusal, admit};
 use driftless_engine::status_reason::StatusReason;
+use driftless_engine::write_admission::{Overrides, WriteRefusal, admit};
 use driftless_lifecycle::{BySite, ConfiguredSite, Refusal, SitePair};
 use driftless_teleport::cluster_summary::ClusterSummary;
 use driftless_teleport::rewind_review::RewindConsequences;
@@ -17,10 +17,10 @@ use jiff::Timestamp;
 use serde_json::json;
 
 use super::{COLUMNS, TerminalStyle, UserMessage, refusal};
-use crate::cli::{print, receipts, replay, restore};
+use crate::cli::{receipts, replay_command, restore, result_printer};
+use crate::pipeline::command_reports::ReplayReport;
 use crate::pipeline::live_status::BackupStatus;
-use crate::pipeline::reports::ReplayReport;
-use crate::pipeline::status::ProcessStatus;
+use crate::pipeline::pipeline_status::ProcessStatus;
 use crate::verdict::{PipelineSafeguards, judge};
 use crate::{
     BrakeHoldPreview, CheckResult, FailbackReport, HeldChanges, OperatorStep, OverwrittenItems,
@@ -410,9 +410,9 @@ fn receipts_of_the_other_commands() {
             "restore in place",
             restore::restored_site(&in_place, 0.6, false),
         ),
-        ("replay", replay::replayed(&replayed, 0.1)),
-        ("verify", print::comparison(&different)),
-        ("check", print::finding_message(&finding)),
+        ("replay", replay_command::replayed(&replayed, 0.1)),
+        ("verify", result_printer::comparison(&different)),
+        ("check", result_printer::finding_message(&finding)),
     ];
     assert_snapshot("other-receipts.txt", all);
 }
@@ -512,7 +512,7 @@ fn verdicts() {
             verdict: judge(&[(view.clone(), safeguards)], now),
             pipelines: vec![view],
         };
-        (title, print::status(&views, now))
+        (title, result_printer::status(&views, now))
     };
     assert_snapshot("verdicts.txt", all.map(message));
 }

@@ -1,30 +1,30 @@
 //! The page of the status server. It answers "could I recover now?", changes nothing, holds no secret, and loads nothing
 //! from elsewhere. Its script fetches it again every second, and turns it red while that fails.
 
-mod chart;
-pub(super) mod history;
-mod recovery_window;
-mod safeguards;
-mod sites;
+mod line_chart;
+pub(super) mod page_history;
+mod recovery_window_chart;
+mod safeguards_panel;
+mod site_cards;
 
 use std::time::Duration;
 
 use driftless_core::model::{UnixMicros, time};
-use driftless_engine::status::{EngineStatus, PipelinePhase};
+use driftless_engine::engine_status::{EngineStatus, PipelinePhase};
 use driftless_engine::status_reason::StatusReason;
 use jiff::Timestamp;
 use minijinja::{Environment, HtmlEscape, Value, context};
 
-use self::chart::chart;
-use self::history::StatusPageHistory;
-use self::recovery_window::recovery_window;
-use self::sites::sites;
-use crate::cli::print::number;
-use crate::owner::host;
+use self::line_chart::chart;
+use self::page_history::StatusPageHistory;
+use self::recovery_window_chart::recovery_window;
+use self::site_cards::sites;
+use crate::cli::result_printer::number;
 use crate::pipeline::live_status::BackupStatus;
+use crate::pipeline::pipeline_status::{PipelineState, reasons, unready};
 use crate::pipeline::protection_overview::{self, ProtectionOverview};
-use crate::pipeline::status::{PipelineState, reasons, unready};
 use crate::pipeline::status_reasons::StatusReasons;
+use crate::pipeline_ownership::host;
 use crate::pitr::restorable_periods::HistoryPeriods;
 use crate::verdict::{self, CopyKind, ProtectionLevel, ProtectionVerdict};
 
@@ -192,7 +192,7 @@ fn section(shown: &StatusPagePipeline<'_>, now: UnixMicros) -> Value {
     let safeguards = overview
         .filter(|_| is_active(status))
         .map_or(context! {}, |one| {
-            safeguards::safeguards(one, status, backup.as_ref(), now)
+            safeguards_panel::safeguards(one, status, backup.as_ref(), now)
         });
 
     // Audit events and recordings are where the cluster's state is.
@@ -219,7 +219,7 @@ fn span(seconds: f64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::pipeline::status::PipelineStatus;
+    use crate::pipeline::pipeline_status::PipelineStatus;
     use crate::verdict::PipelineSafeguards;
 
     const NOW: Timestamp = Timestamp::constant(1_000, 0);

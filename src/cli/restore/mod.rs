@@ -1,7 +1,7 @@
 //! `restore`: chooses the moment, restores the state, and then the rest of the cluster. Nothing of the rest stops the
 //! state, and the cluster may start before the rest is there.
 
-mod after_state;
+mod remaining_parts;
 
 use std::sync::Arc;
 
@@ -16,25 +16,25 @@ use serde::Serialize;
 use serde_json::json;
 use tokio_util::sync::CancellationToken;
 
-use self::after_state::RemainingRestoreParts;
+use self::remaining_parts::RemainingRestoreParts;
 use crate::Overrides;
 use crate::cli::args::RestoreArgs;
-use crate::cli::backup::about_branch;
-use crate::cli::exit::ProgramExitCode;
-use crate::cli::history_archive::OpenedHistorySource;
+use crate::cli::backup_command::about_branch;
+use crate::cli::exit_codes::ProgramExitCode;
+use crate::cli::history_source::OpenedHistorySource;
 use crate::cli::message::{TerminalColour, UserMessage};
-use crate::cli::print::{ResultPrinter, counted, line, reach};
-use crate::cli::replay::{PipelineJournals, each, histories};
+use crate::cli::replay_command::{PipelineJournals, each, histories};
+use crate::cli::result_printer::{ResultPrinter, counted, line, reach};
 use crate::cli::{receipts, signals};
 use crate::commands::promote::operator_steps::{RestoredBackendRole, after_restore};
 use crate::commands::restore_site::{
     RestoreConsent, RestoreSource, SiteRestore, SiteRestoreReport,
 };
 use crate::config::{Config, PipelineConfig, aimed};
-use crate::pipeline::reports::RestoreReport;
-use crate::pitr::journal::HistoryBound;
-use crate::pitr::resolver::{BackupHistory, DefaultRecoveryPoint, refuse_outrun};
+use crate::pipeline::command_reports::RestoreReport;
+use crate::pitr::journal_inspection::HistoryBound;
 use crate::pitr::restore::{RestoreWriteOptions, restore};
+use crate::pitr::time_resolver::{BackupHistory, DefaultRecoveryPoint, refuse_outrun};
 use crate::registry::codec;
 
 /// One run of the command.

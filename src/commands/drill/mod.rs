@@ -1,6 +1,6 @@
 //! `drill`: rehearses a failover. Starts the user's own `teleport` on a scratch copy, and measures how long that takes.
 //!
-//! 1. Copy the destination into a new SQLite backend on this machine, or into a [`real_backend`].
+//! 1. Copy the destination into a new SQLite backend on this machine, or into a [`scratch_backend`].
 //! 2. Start an auth server on it, and wait for its heartbeat. It listens only on 127.0.0.1.
 //! 3. Let it sign certificates, and refuse one after a lock. Start it again.
 //!    Check that it has kept the cluster's name, authorities and users.
@@ -9,7 +9,7 @@
 //! Invariant: source and destination are only read. The scratch copy holds private keys, so it is in the pipeline's own
 //! folder. If a crash leaves it there, the next `drill` or `forget` removes it.
 
-mod real_backend;
+mod scratch_backend;
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -24,7 +24,7 @@ use std::time::{Duration, Instant};
 use driftless_core::endpoint::{EndpointSettings, ScratchStore};
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{DataLayout, FindingSeverity, UnixMicros};
-use driftless_core::timing::wall_clock;
+use driftless_core::timing_settings::wall_clock;
 use driftless_teleport::cluster_summary::{self, ClusterSummary};
 use driftless_teleport::filter::item_classes::ItemClass;
 use driftless_teleport::init::below;
@@ -36,18 +36,18 @@ use tokio_util::sync::CancellationToken;
 use tracing::instrument::WithSubscriber as _;
 use tracing::subscriber::NoSubscriber;
 
-use self::real_backend::DrillScratchBackend;
-use crate::backup::files;
+use self::scratch_backend::DrillScratchBackend;
+use crate::backup::extra_file_backup;
 use crate::commands::promote::{self, PromotionReceipt};
 use crate::commands::rewind_review::{JournalWithEncoding, scratch_route};
-use crate::commands::standby::isolated;
+use crate::commands::standby_check::isolated;
 use crate::config::{BackupConfig, Config, PipelineConfig, StandbyConfig};
 use crate::pipeline::ca_pins;
-use crate::pipeline::copy::copy;
+use crate::pipeline::clone_once::copy;
 use crate::pipeline::live_status::LiveStatus;
 use crate::pipeline::scratch_folder::ScratchFolder;
-use crate::pitr::resolver::BackupHistory;
 use crate::pitr::restore::{RestoreWriteOptions, restore};
+use crate::pitr::time_resolver::BackupHistory;
 use crate::state_dir::{self, FailedDrill, StateDir};
 use crate::verdict::CopyKind;
 
@@ -323,7 +323,8 @@ pub(crate) async fn of_backup(
     if rehearsal.problems.is_empty() {
         let license = saved_license
             .map(|file| {
-                files::restore(&file, &scratch.dir, false).map(|()| below(&scratch.dir, &file.path))
+                extra_file_backup::restore(&file, &scratch.dir, false)
+                    .map(|()| below(&scratch.dir, &file.path))
             })
             .transpose()?;
         let program = AuthServerProgram {

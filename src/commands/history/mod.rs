@@ -4,9 +4,9 @@
 //! their period: first to find the items in question, and then to follow only those. They take no lock, contact no
 //! backend, apply no filter, and block on the disk. What they return holds no secret unless the user has asked for it.
 
-pub(crate) mod items;
+pub(crate) mod item_selection;
+mod item_versions;
 pub(crate) mod show;
-mod versions;
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -27,12 +27,12 @@ use jiff::Timestamp;
 use serde::Serialize;
 use similar::TextDiff;
 
-use self::items::{HistoryRowReader, ItemSelector};
-use self::versions::{ItemVersion, ItemVersionTracker};
+use self::item_selection::{HistoryRowReader, ItemSelector};
+use self::item_versions::{ItemVersion, ItemVersionTracker};
 use crate::pipeline::source_readers::ReadOnlyJournal;
-use crate::pitr::journal::HistoryBound;
+use crate::pitr::journal_inspection::HistoryBound;
 
-pub(crate) use self::items::readable;
+pub(crate) use self::item_selection::readable;
 
 /// LIMIT: about how many bytes of changes are read at a time.
 const FILL: usize = 256 << 10;

@@ -11,22 +11,22 @@ use driftless_core::model::{
     ChangeBatch, ChangeOp, Checkpoint, RowChange, UnixMicros, commit_time,
 };
 use driftless_core::page_reader::each_row;
-use driftless_core::timing::wall_clock;
+use driftless_core::timing_settings::wall_clock;
 use driftless_journal::QuietStretch;
 use driftless_journal::pitr::{RecoveryPoint, RecoveryTarget as Resolved, base, find_point};
 use driftless_journal::time_range;
 use driftless_journal::{JournalEventRecord, JournalReader, JournalSnapshot};
-use driftless_teleport::undo::{self, ClusterItems, UndoPlan, UndoRemedy};
+use driftless_teleport::resource_undo::{self, ClusterItems, UndoPlan, UndoRemedy};
 use jiff::Timestamp;
 
-use super::items::{HistoryRowReader, ItemSelector};
-use super::versions::{ItemVersion, ItemVersionTracker};
+use super::item_selection::{HistoryRowReader, ItemSelector};
+use super::item_versions::{ItemVersion, ItemVersionTracker};
 use super::{HistoryRecord, read};
 use crate::config::{AnyPipeline, Config};
 use crate::pipeline::source_readers::ReadOnlyJournal;
 use crate::pitr::history_writer::seek;
-use crate::pitr::journal::HistoryBound;
-use crate::recovery::direction::primary_of;
+use crate::pitr::journal_inspection::HistoryBound;
+use crate::recovery::replication_direction::primary_of;
 use crate::registry;
 
 /// What a journal knows of the selected items at one moment.
@@ -109,7 +109,7 @@ pub(crate) fn show(
             tracing::warn!("{name} has expired by now");
         }
         if let (HistoryRowReader::Cluster(codec), ItemSelector::Name(_)) = (&items, &selector)
-            && undo::may_have_parts(row.key)
+            && resource_undo::may_have_parts(row.key)
         {
             parents.insert(key.to_vec(), codec.item(row)?);
         }
@@ -159,7 +159,8 @@ impl ItemsAtRecoveryPoint {
             .map(|(name, value)| (name.as_str(), value))
             .collect();
         let is_part = |row: RowChange<'_>| {
-            Ok(undo::parent(row.key).is_some_and(|name| values.contains_key(name.as_str())))
+            Ok(resource_undo::parent(row.key)
+                .is_some_and(|name| values.contains_key(name.as_str())))
         };
         let (versions, _) = moment.follow(moment.base, items, is_part)?;
         if !versions.is_complete || versions.has_overflowed() {
@@ -199,7 +200,7 @@ pub(crate) fn undoable_items(
 ) -> Result<ClusterItems> {
     let codec = registry::codec(source)?;
     let mut all = Vec::new();
-    each_item(log, source, at, undo::concerns, |row| {
+    each_item(log, source, at, resource_undo::concerns, |row| {
         all.push(codec.item(row).map(|item| (row.key.to_vec(), item)));
     })?;
     all.into_iter().collect()
@@ -214,7 +215,7 @@ pub(crate) async fn live_items(config: &Config, written: &AnyPipeline) -> Result
     let codec = registry::codec(&*pipeline.src)?;
     let mut all = Vec::new();
     each_row(&*config.open_source(&pipeline)?.store, |row| {
-        if undo::concerns(row.key) {
+        if resource_undo::concerns(row.key) {
             all.push(codec.item(row).map(|item| (row.key.to_vec(), item)));
         }
     })

@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use driftless_core::error::{Error, Result, root_cause};
 use driftless_core::model::{DataLayout, UnixMicros};
-use driftless_core::telemetry::waits::waiting;
-use driftless_core::timing::wall_clock;
+use driftless_core::telemetry::wait_registry::waiting;
+use driftless_core::timing_settings::wall_clock;
 use driftless_teleport::cluster_summary::{self, ClusterSettings};
 use driftless_teleport::proxy_lookup::auth_server_behind;
 use futures_util::future::try_join_all;
@@ -20,11 +20,11 @@ use uzers::os::unix::UserExt as _;
 
 use super::operator_steps::{self, OperatorStep};
 use crate::commands::promote::{PromotionCandidate, PromotionReceipt};
-use crate::commands::standby::{SHELL, server_findings};
+use crate::commands::standby_check::{SHELL, server_findings};
 use crate::config::Config;
 use crate::notify::{WebhookNotifier, WebhookPayload};
 use crate::pipeline::open_pipeline::OpenPipeline;
-use crate::pipeline::probe::in_time;
+use crate::pipeline::progress_probe::in_time;
 
 /// LIMIT: how long `on_promote` may take. A change in Route 53 takes about a minute.
 const HOOK: Duration = Duration::from_secs(300);

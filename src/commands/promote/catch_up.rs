@@ -7,24 +7,24 @@ use std::time::{Duration, Instant};
 use driftless_core::endpoint::SchemaSyncScope;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{Checkpoint, PipelineRecord, TopicPartition, UnixMicros};
-use driftless_core::telemetry::waits::{WaitGuard, waiting};
-use driftless_core::timing::wall_clock;
-use driftless_engine::admission::{Overrides, WriteRefusal, admit};
+use driftless_core::telemetry::wait_registry::{WaitGuard, waiting};
+use driftless_core::timing_settings::wall_clock;
+use driftless_engine::engine_status::{EngineStatus, PipelinePhase};
 use driftless_engine::session_plan::SessionPlan;
-use driftless_engine::status::{EngineStatus, PipelinePhase};
 use driftless_engine::status_reason::StatusReason;
+use driftless_engine::write_admission::{Overrides, WriteRefusal, admit};
 use futures_util::future::{join_all, try_join_all};
 use parking_lot::Mutex;
 
-use super::up_to_date::{is_still_up_to_date, is_up_to_date};
-use super::{PromotionCandidate, StopServers, planned};
+use super::catch_up_shortcut::{is_still_up_to_date, is_up_to_date};
+use super::{PromotionCandidate, StopServers, planned_failover};
 use crate::commands::promote::PromotionReceipt;
 use crate::config::{Config, LaneCount, PipelineConfig};
-use crate::daemon::pipelines::OpenedPipelines;
+use crate::daemon::pipeline_runner::OpenedPipelines;
 use crate::pipeline::live_status::LiveStatus;
 use crate::pipeline::open_pipeline::OpenPipeline;
 use crate::pipeline::status_reasons::StatusReasons;
-use crate::pipeline::{probe, schema_sync, source_readers, status, verify};
+use crate::pipeline::{pipeline_status, progress_probe, schema_sync, source_readers, verify};
 
 /// LIMIT: how long to wait for more changes from the journal. If a resync ran after the journal's last change, the
 /// journal has nothing to send, and the copy may never reach the journal's last position.
@@ -180,7 +180,7 @@ async fn bring_last_changes(
         &lost.iter().map(String::as_str).collect::<Vec<_>>(),
         &mut LiveStatus::new,
     )?;
-    let truncates = Arc::new(planned::TruncateGuard::default());
+    let truncates = Arc::new(planned_failover::TruncateGuard::default());
     if is_planned {
         work.transform(&(Arc::clone(&truncates) as _));
     }
@@ -250,7 +250,7 @@ async fn bring_last_changes(
                 .filter_map(|(_, route, _)| Some((route, statuses.get(&route.pipeline.name)?)))
                 .collect();
             truncates.arm();
-            stopped = Some(planned::last_changes(config, &all, stop_servers).await?);
+            stopped = Some(planned_failover::last_changes(config, &all, stop_servers).await?);
         }
         Ok(())
     })
@@ -281,11 +281,11 @@ async fn goal(
     is_planned: bool,
     receipt: &mut PromotionReceipt,
 ) -> Result<Option<PromotionCatchUpGoal>> {
-    let record = probe::inspect(route).await?;
+    let record = progress_probe::inspect(route).await?;
     let end = match (has_topic, receipt.source_used) {
         (false, true) => return Ok(Some(PromotionCatchUpGoal::Head(wall_clock()))),
-        (true, true) => Ok(Some(probe::head(route).await?)),
-        (true, false) => probe::head(route).await.map(Some),
+        (true, true) => Ok(Some(progress_probe::head(route).await?)),
+        (true, false) => progress_probe::head(route).await.map(Some),
         (false, false) => source_readers::captured(config, &route.pipeline),
     };
     let log = if has_topic { "topic" } else { "journal" };
@@ -300,8 +300,8 @@ async fn goal(
         return Ok(None);
     };
     let needs_resync = record.is_none_or(|record| {
-        probe::is_rejoining(route, &record)
-            || match probe::next_step(&record, route.extent_in(&record)) {
+        progress_probe::is_rejoining(route, &record)
+            || match progress_probe::next_step(&record, route.extent_in(&record)) {
                 SessionPlan::Follow => false,
                 SessionPlan::Begin { .. } => true,
                 // Only the source's own rows can finish a snapshot.
@@ -466,7 +466,8 @@ async fn warn_of_missing_events(
     receipt
         .warnings
         .extend(route.local.differences(&route.sides()));
-    let unseen = crate::pipeline::probe::in_time(route, route.source.inspector.unseen(false)).await;
+    let unseen =
+        crate::pipeline::progress_probe::in_time(route, route.source.inspector.unseen(false)).await;
     receipt
         .warnings
         .extend(unseen.into_iter().flatten().map(|unseen| unseen.what));
@@ -519,7 +520,7 @@ pub(super) async fn wait_for_goal(
     loop {
         let mut status = shared.get();
         if let PromotionCatchUpGoal::Topic(_) = goal {
-            status.frontier = probe::inspect(route)
+            status.frontier = progress_probe::inspect(route)
                 .await?
                 .map(|record| record.frontier())
                 .unwrap_or_default();
@@ -541,7 +542,7 @@ pub(super) async fn wait_for_goal(
         }
         if status.is_any_table_stopped() {
             return Err(Error::config(
-                status::stale_tables(&status)
+                pipeline_status::stale_tables(&status)
                     .collect::<StatusReasons>()
                     .to_string(),
             ));
@@ -569,7 +570,7 @@ pub(super) async fn wait_for_goal(
         }
         tokio::time::sleep(POLL).await;
     }
-    let why = status::reasons(&shared.get()).to_string();
+    let why = pipeline_status::reasons(&shared.get()).to_string();
     let why = if why.is_empty() {
         "the source may have stopped answering"
     } else {
@@ -590,7 +591,7 @@ async fn allowance_for_distance(
     const QUESTIONS: u32 = 100;
     let begun = Instant::now();
     let asked = async {
-        probe::inspect(route).await?;
+        progress_probe::inspect(route).await?;
         if matches!(goal, PromotionCatchUpGoal::Journal(_)) {
             Ok(())
         } else {

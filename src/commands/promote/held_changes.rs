@@ -6,9 +6,9 @@ use driftless_core::control_record::ControlRecord;
 use driftless_core::error::{CommandObjection, Error, ErrorKind, Result};
 use driftless_core::live_cluster_guard::LiveClusterGuard as _;
 use driftless_core::model::{BrakeHold, DetectedDamage, LaneClaim, TopicPartition};
-use driftless_engine::admission::{Overrides, WriteRefusal};
-use driftless_engine::brake::DamageBrakeRules;
-use driftless_engine::phase::hold::{census, removals};
+use driftless_engine::damage_brake::DamageBrakeRules;
+use driftless_engine::phase::brake_hold::{census, removals};
+use driftless_engine::write_admission::{Overrides, WriteRefusal};
 use driftless_lifecycle::{AdvisedCommand, Refusal};
 use driftless_teleport::rewind_review::{RewindChoices, RewindVersionChoice};
 use jiff::Timestamp;
@@ -23,8 +23,8 @@ use crate::daemon::command_lock::own;
 use crate::pipeline::lane_writer::LaneWriter;
 use crate::pipeline::open_pipeline::OpenPipeline;
 use crate::pipeline::source_readers::ReadOnlyJournal;
-use crate::pipeline::{pipeline_builder, probe};
-use crate::pitr::resolver::{BackupHistory, before_backlog};
+use crate::pipeline::{pipeline_builder, progress_probe};
+use crate::pitr::time_resolver::{BackupHistory, before_backlog};
 use crate::registry::damage_policy;
 use crate::state_dir::StateDir;
 
@@ -198,7 +198,7 @@ impl PromotionCandidate {
         let route = OpenPipeline::open(config, &self.slices[0])?;
         let ownership = own(&route.local, &route.timing.limits).await?;
         let gone = || Error::transient("another process has just removed the pipeline's record");
-        let record = probe::inspect(&route).await?.ok_or_else(gone)?;
+        let record = progress_probe::inspect(&route).await?.ok_or_else(gone)?;
 
         let claim = LaneClaim {
             pipeline: route.id.clone(),
@@ -493,7 +493,7 @@ async fn running_cluster(route: &OpenPipeline) -> Result<Option<Error>> {
     let Some(guard) = route.heartbeats() else {
         return Ok(None);
     };
-    let record = probe::inspect(route).await?;
+    let record = progress_probe::inspect(route).await?;
 
     // A write meets any other error again.
     let refusal = guard.before_claim(record.as_ref()).await.err();

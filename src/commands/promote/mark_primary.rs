@@ -15,11 +15,11 @@ use super::PromotionCandidate;
 use crate::commands::promote::{PromotionReceipt, contents};
 use crate::config::Config;
 use crate::daemon::command_lock::own;
-use crate::owner::PipelineOwnership;
 use crate::pipeline::open_pipeline::OpenPipeline;
+use crate::pipeline::pipeline_status::was_consistent;
 use crate::pipeline::source_readers::unchosen_readers;
-use crate::pipeline::status::was_consistent;
-use crate::pipeline::{probe, schema_sync};
+use crate::pipeline::{progress_probe, schema_sync};
+use crate::pipeline_ownership::PipelineOwnership;
 use crate::recovery::execute::{PromotionReceipts, fence, release};
 
 /// Fences every writer, records the new timelines, and removes the pipelines' records. `has_run` says whether the
@@ -182,10 +182,15 @@ fn refuse_resync(
 ) -> Result<()> {
     let name = &receipt.pipeline;
     for record in records.iter().flatten() {
-        let is_forced = !receipt.replica_errors.is_empty() && probe::resyncs_after_restart(record);
+        let is_forced =
+            !receipt.replica_errors.is_empty() && progress_probe::resyncs_after_restart(record);
         // The preview has objected to an unfinished failback.
-        let is_forced = is_forced || (!receipt.source_used && probe::is_rejoining(route, record));
-        if !is_forced && !probe::is_copied_once(record) && !was_consistent(&record.frontier()) {
+        let is_forced =
+            is_forced || (!receipt.source_used && progress_probe::is_rejoining(route, record));
+        if !is_forced
+            && !progress_probe::is_copied_once(record)
+            && !was_consistent(&record.frontier())
+        {
             // The source came back in the meantime, and a resync has begun.
             return Err(Error::transient(format!(
                 "{name}: a resync is correcting the replica; wait until it is complete"

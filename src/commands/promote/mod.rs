@@ -2,7 +2,7 @@
 //!
 //! 1. Check: can the source be trusted, is the replica complete, can an auth server start on it? `--dry-run` ends here.
 //! 2. Pause the process that runs the pipeline, and copy the remaining changes from the source or the journal.
-//! 3. Compare both sides, if the source is used. A [`planned`] failover only now has the auth servers stopped.
+//! 3. Compare both sides, if the source is used. A [`planned_failover`] failover only now has the auth servers stopped.
 //! 4. Fence: claim every lane, so that no earlier process can write any more.
 //! 5. Record the new timeline, so that no later process writes there.
 //! 6. Remove the pipeline's records.
@@ -20,10 +20,10 @@ use driftless_core::model::{
     OwnerId, PipelineRecord, StoreItemCounts, TopicPartition, UnixMicros, commit_time,
 };
 use driftless_core::page_reader::any_row;
-use driftless_core::timing::wall_clock;
-use driftless_engine::admission::{Overrides, WriteRefusal, admit};
+use driftless_core::timing_settings::wall_clock;
 use driftless_engine::session_plan;
 use driftless_engine::status_reason::StatusReason;
+use driftless_engine::write_admission::{Overrides, WriteRefusal, admit};
 use driftless_lifecycle::{
     AdvisedCommand, LifecycleCommand, SiteRole, TransitionAction, TransitionOverrides,
 };
@@ -32,51 +32,51 @@ use driftless_teleport::rewind_review::RewindChoices;
 use futures_util::future::try_join_all;
 use jiff::Timestamp;
 
-use self::moved_address::AddressChangeGuard;
+use self::address_change_guard::AddressChangeGuard;
 use self::rewind::PreparedRewindState;
 use self::source_probe::SourceProbeDepth;
 use crate::commands::promote::catch_up::catch_up;
 use crate::commands::promote::mark_primary::{drop_slot, seal};
-use crate::commands::{standby, status};
+use crate::commands::{standby_check, status};
 use crate::config::{BackupKeyring, Config, PipelineConfig, SnapshotConfig};
 use crate::daemon::command_lock::CommandLock;
-use crate::owner;
 use crate::pipeline::open_pipeline::OpenPipeline;
-use crate::pipeline::probe::{self, ObservedPipelineRecord};
+use crate::pipeline::pipeline_status::{LEFT_OUT, PipelineState, PipelineStatus, was_consistent};
+use crate::pipeline::progress_probe::{self, ObservedPipelineRecord};
 use crate::pipeline::source_health::SourceHealth;
 use crate::pipeline::source_readers;
-use crate::pipeline::status::{LEFT_OUT, PipelineState, PipelineStatus, was_consistent};
 use crate::pipeline::status_reasons::StatusReasons;
-use crate::pitr::resolver::{earliest_commit, last_proven_time};
+use crate::pipeline_ownership;
+use crate::pitr::time_resolver::{earliest_commit, last_proven_time};
 use crate::recovery::execute::release;
 use crate::recovery::observe::{ClusterView, CommandEvidence};
 
 pub use self::after_promotion::{PromotedDestinations, RunningClusterEvidence};
 pub use self::operator_steps::OperatorStep;
-pub use self::planned::StopServers;
-pub use self::receipt::{PromotedObjectCounts, PromotionReceipt};
+pub use self::planned_failover::StopServers;
+pub use self::promotion_receipt::{PromotedObjectCounts, PromotionReceipt};
 
+mod address_change_guard;
 mod after_promotion;
 pub(crate) mod catch_up;
+mod catch_up_shortcut;
 mod held_changes;
 pub(crate) mod mark_primary;
-mod moved_address;
-mod objections;
-pub(crate) mod objects;
+pub(crate) mod object_promotion;
 pub(crate) mod operator_steps;
 mod outdated_replica;
-mod planned;
-mod receipt;
+mod planned_failover;
+mod promotion_receipt;
+mod replica_objections;
 mod rewind;
 mod source_activity;
 mod source_probe;
-mod up_to_date;
 
 /// The warning for a copy that is complete, but may be out of date.
 const STALE: &str =
     "no pipeline kept this replica up to date: it has the state of its last copy or use";
 
-/// The objection to a replica for which [`probe::is_rejoining`] holds, once its copy has begun.
+/// The objection to a replica for which [`progress_probe::is_rejoining`] holds, once its copy has begun.
 const HALF_FAILED_BACK: &str = "a failback is not finished, so some items are old or missing";
 
 /// Which state a promotion makes the live one. By default, the newest one, in the side that is the replica.
@@ -299,7 +299,7 @@ impl PromotionCandidate {
             || route.is_cluster()
             || self.cluster.receipt(to, &self.receipt.pipeline).is_some();
         Ok(self.cluster.topology.is_promoted(to)
-            && (is_checked || probe::inspect(route).await?.is_none()))
+            && (is_checked || progress_probe::inspect(route).await?.is_none()))
     }
 
     async fn inspect(&mut self, config: &Config) -> Result<()> {
@@ -323,7 +323,7 @@ impl PromotionCandidate {
         slices
             .iter()
             .flat_map(|one| source_readers::folders(config, one))
-            .try_for_each(|local| owner::may_acquire(&local))?;
+            .try_for_each(|local| pipeline_ownership::may_acquire(&local))?;
 
         self.hold = held_changes::dated_hold(config, slices).await?;
         // An interrupted rewind has had its consent.
@@ -413,7 +413,7 @@ impl PromotionCandidate {
         self.review_hold(config, obstacle).await?;
         self.judge_unapplied().await?;
         Box::pin(self.judge_backed_up(config)).await?;
-        objections::check_contents(&route, self.options.choices, &mut self.receipt);
+        replica_objections::check_contents(&route, self.options.choices, &mut self.receipt);
 
         let (complete, is_estimate) = match &self.earlier {
             Some(earlier) => (
@@ -504,14 +504,14 @@ impl PromotionCandidate {
         for pipeline in &self.slices {
             let route = OpenPipeline::open(config, pipeline)?;
             let finished = async {
-                if probe::inspect(&route).await?.is_none() {
+                if progress_probe::inspect(&route).await?.is_none() {
                     return Ok(None);
                 }
                 let warning = drop_slot(config, &route, !self.receipt.source_used).await;
                 release(
                     &route.sink,
                     &route.id,
-                    &owner::identify(&route.local)?,
+                    &pipeline_ownership::identify(&route.local)?,
                     None,
                 )
                 .await
@@ -614,7 +614,7 @@ async fn observe(
     let (observed, contents, review) = tokio::try_join!(
         try_join_all(slices.iter().map(one)),
         contents(state),
-        Box::pin(standby::review(config, &route, Some(state)))
+        Box::pin(standby_check::review(config, &route, Some(state)))
     )?;
     let mut receipt = PromotionReceipt {
         contents,
@@ -634,7 +634,7 @@ async fn observe(
         receipt
             .refusals
             .extend(receipt.contents.refusals().into_iter().map(remedy));
-        objections::check_filters(&slices[0], &mut receipt);
+        replica_objections::check_filters(&slices[0], &mut receipt);
     } else if let Some(record) = &observed[0].seen.record {
         receipt.standby_errors.extend(
             route
@@ -780,7 +780,7 @@ impl ObservedPipeline {
             Some(record)
                 if is_lost
                     && role == Some(SiteRole::Demoted)
-                    && !probe::is_rejoining(route, record) =>
+                    && !progress_probe::is_rejoining(route, record) =>
             {
                 receipt.warn(STALE)
             }
@@ -788,12 +788,12 @@ impl ObservedPipeline {
             // complete.
             Some(record) if was_consistent(&record.frontier()) => {}
             _ if view.was_consistent => {}
-            Some(record) if probe::is_copied_once(record) => {
+            Some(record) if progress_probe::is_copied_once(record) => {
                 if is_lost {
                     receipt.warn(STALE);
                 }
             }
-            Some(record) if is_lost && probe::is_rejoining(route, record) => {
+            Some(record) if is_lost && progress_probe::is_rejoining(route, record) => {
                 match session_plan::generation(&record.checkpoints()) {
                     0 => receipt.warn(STALE),
                     _ => receipt
@@ -801,7 +801,7 @@ impl ObservedPipeline {
                         .push(CommandObjection::new(HALF_FAILED_BACK)),
                 }
             }
-            Some(record) if is_lost && probe::resyncs_after_restart(record) => receipt
+            Some(record) if is_lost && progress_probe::resyncs_after_restart(record) => receipt
                 .replica_errors
                 .push(self.why_mixed(config, record).await),
             Some(record) if is_lost && session_plan::generation(&record.checkpoints()) > 1 => {
@@ -820,7 +820,8 @@ impl ObservedPipeline {
         if route.pipeline.src.dataset() == DatasetKind::Raw {
             let mut unseen = route.local.state().unseen;
             if !is_lost
-                && let Ok(now) = probe::in_time(route, route.source.inspector.unseen(false)).await
+                && let Ok(now) =
+                    progress_probe::in_time(route, route.source.inspector.unseen(false)).await
             {
                 unseen = now.into_iter().map(|one| one.what).collect();
             }
@@ -898,7 +899,7 @@ fn other_cluster(cluster: &ClusterView, receipt: &PromotionReceipt) -> Option<Co
 /// Returns a refusal if another pipeline has its record in the destination. Only that record says whether the data is
 /// complete.
 async fn other_writer(route: &OpenPipeline) -> Result<Option<CommandObjection>> {
-    let owner = owner::peek(&route.local).unwrap_or_else(|| OwnerId("promote".into()));
+    let owner = pipeline_ownership::peek(&route.local).unwrap_or_else(|| OwnerId("promote".into()));
     let pipeline = route.id.clone();
     let scope = route.scope.clone();
     let claim = LaneClaim {
@@ -939,7 +940,8 @@ async fn complete_until(observed: &[ObservedPipeline]) -> Result<(Option<UnixMic
     let known = observed
         .iter()
         .filter_map(|ObservedPipeline { route, seen, .. }| {
-            let is_ours = owner::peek(&route.local).as_ref() == Some(&seen.record.as_ref()?.owner);
+            let is_ours = pipeline_ownership::peek(&route.local).as_ref()
+                == Some(&seen.record.as_ref()?.owner);
             route.local.complete().filter(|_| is_ours)
         });
     let known: Vec<_> = known.collect();
@@ -1007,7 +1009,7 @@ pub(crate) async fn promote(
             sites
                 .borrow(
                     replica.slices[0].destination(),
-                    &owner::identify(&sites.state_dir)?,
+                    &pipeline_ownership::identify(&sites.state_dir)?,
                 )
                 .await?;
         }

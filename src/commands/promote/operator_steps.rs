@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use driftless_objects::layout::ObjectLayout;
+use driftless_objects::object_layout::ObjectLayout;
 use driftless_teleport::cert_authority::CertAuthority;
 use driftless_teleport::change_freeze::{RoleWithWriteAccess, shell_word, unlock};
 use driftless_teleport::cluster_summary::ClusterSummary;

@@ -4,7 +4,7 @@
 use driftless_backup::{BackupEntryManifest, LastDurableChange};
 use driftless_core::error::{CommandObjection, Result};
 use driftless_core::model::{Checkpoint, PipelineRecord, UnixMicros, commit_time};
-use driftless_engine::admission::{Overrides, WriteRefusal, admit};
+use driftless_engine::write_admission::{Overrides, WriteRefusal, admit};
 use driftless_journal::JournalReader;
 use driftless_journal::relay::blocking;
 use driftless_lifecycle::AdvisedCommand;
@@ -14,10 +14,10 @@ use jiff::Timestamp;
 use super::PromotionCandidate;
 use crate::config::Config;
 use crate::pipeline::open_pipeline::OpenPipeline;
-use crate::pipeline::probe;
+use crate::pipeline::pipeline_status::was_consistent;
+use crate::pipeline::progress_probe;
 use crate::pipeline::source_readers::{self, ReadOnlyJournal};
-use crate::pipeline::status::was_consistent;
-use crate::pitr::resolver::point_at;
+use crate::pitr::time_resolver::point_at;
 use crate::registry::is_ahead_of_other_reader;
 
 /// Whether the replica has got what this machine's journal can give it.
@@ -108,7 +108,7 @@ impl PromotionCandidate {
             return Ok(None);
         }
         let route = OpenPipeline::open(config, &self.slices[0])?;
-        let Some(record) = probe::inspect(&route).await? else {
+        let Some(record) = progress_probe::inspect(&route).await? else {
             return self.older_than_backup(&route, None).await;
         };
 

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use driftless_backup::RestoreWindow;
 use driftless_core::error::{CommandObjection, Error, Result};
 use driftless_core::model::{BrakeHold, DataLayout, DetectedDamage};
-use driftless_core::telemetry::waits::waiting;
+use driftless_core::telemetry::wait_registry::waiting;
 use driftless_engine::session_plan;
 use driftless_teleport::rewind_review::RewindConsequences;
 use jiff::Timestamp;
@@ -16,7 +16,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::instrument::WithSubscriber as _;
 use tracing::subscriber::NoSubscriber;
 
-use crate::backup::{read, save_replaced};
+use crate::backup::{backup_history, save_replaced};
 use crate::commands::promote::FailoverOptions;
 use crate::commands::rewind_review::{
     JournalWithEncoding, RewindReviewer, add_kept, scratch_route,
@@ -28,10 +28,10 @@ use crate::pipeline::open_pipeline::OpenPipeline;
 use crate::pipeline::replaced_items::{OverwrittenItems, ReplicaOnlyItemFinder};
 use crate::pipeline::scratch_folder::ScratchFolder;
 use crate::pipeline::source_readers::ReadOnlyJournal;
-use crate::pipeline::{copy, hold, pipeline_builder, probe};
-use crate::pitr::journal::HistoryBound;
-use crate::pitr::resolver::{BackupHistory, RecoveryTimeOrigin, offer_backup, own_journal};
+use crate::pipeline::{brake_hold, clone_once, pipeline_builder, progress_probe};
+use crate::pitr::journal_inspection::HistoryBound;
 use crate::pitr::restore::{RestoreWriteOptions, restore};
+use crate::pitr::time_resolver::{BackupHistory, RecoveryTimeOrigin, offer_backup, own_journal};
 use crate::state_dir::StateDir;
 
 /// Whether the replica of `pipeline` can be set to another state.
@@ -101,7 +101,7 @@ impl PreparedRewindState {
                 };
                 match Box::pin(downloading).await {
                     Ok(download) => {
-                        fill.src = read::source(&download.last.origin, Some(&fill.src))?;
+                        fill.src = backup_history::source(&download.last.origin, Some(&fill.src))?;
                         download.into()
                     }
                     Err(error) => Box::pin(own_journal(config, &reader, at, origin))
@@ -132,7 +132,7 @@ impl PreparedRewindState {
             Some(_) => error,
         })?
         .ok_or_else(Error::stopped)?;
-        let record = probe::inspect(route).await?;
+        let record = progress_probe::inspect(route).await?;
         // The claim would refuse it too, but only after the replica was marked as half written.
         if let Some(began) = record
             .as_ref()
@@ -200,7 +200,7 @@ impl PreparedRewindState {
         let ownership = own(&route.local, &route.timing.limits).await?;
         // The pipeline's own lanes write it. That fences its process, and drops its positions.
         let gone = || Error::transient("another process has just removed the pipeline's record");
-        let record = probe::inspect(&route).await?.ok_or_else(gone)?;
+        let record = progress_probe::inspect(&route).await?.ok_or_else(gone)?;
         // After a crash, `run` must not take the half-written replica for one that needs a resync.
         let gap_in = Some(session_plan::generation(&record.checkpoints()));
         let hold = BrakeHold {
@@ -208,7 +208,7 @@ impl PreparedRewindState {
             gap_in,
             ..BrakeHold::new(DetectedDamage::Rewind, Timestamp::now())
         };
-        hold::edit(&route, |_| Some(hold.clone())).await?;
+        brake_hold::edit(&route, |_| Some(hold.clone())).await?;
         let status = LiveStatus::new(&pipeline.name);
         let mut work = pipeline_builder::pipeline(
             &route,
@@ -223,8 +223,11 @@ impl PreparedRewindState {
         allowed.replace_copy = true;
         allowed.prune = true;
         allowed.takeover = true;
-        waiting("the replica to go back", Box::pin(copy::once(work, &route)))
-            .await
-            .map(drop)
+        waiting(
+            "the replica to go back",
+            Box::pin(clone_once::once(work, &route)),
+        )
+        .await
+        .map(drop)
     }
 }

@@ -49,7 +49,7 @@ struct RowDigest {
     class: Option<ItemClass>,
 }
 
-/// Watches the source of `route` for [`driftless_core::timing::TaskPeriods::quiet`].
+/// Watches the source of `route` for [`driftless_core::timing_settings::TaskPeriods::quiet`].
 pub(super) async fn watch(route: &OpenPipeline) -> Result<SourceActivity> {
     // The sample ends between two pages: a read that is dropped costs its connection.
     let needless = CancellationToken::new();

@@ -3,15 +3,15 @@
 use driftless_core::endpoint::CAPTURE_SILENCE;
 use driftless_core::error::{ErrorKind, Result};
 use driftless_core::model::time;
-use driftless_core::timing::wall_clock;
-use driftless_engine::admission::{Overrides, WriteRefusal, admit};
+use driftless_core::timing_settings::wall_clock;
+use driftless_engine::write_admission::{Overrides, WriteRefusal, admit};
 use futures_util::future::try_join_all;
 
 use super::SourceHealth;
 use super::source_activity::{self, SourceActivity};
 use crate::config::{Config, PipelineConfig};
 use crate::pipeline::open_pipeline::OpenPipeline;
-use crate::pipeline::probe;
+use crate::pipeline::progress_probe;
 use crate::pipeline::source_health::harm;
 
 /// The state of a source, with the evidence.
@@ -146,7 +146,7 @@ async fn ask(
     let late = async {
         for left in (0..=extensions).rev() {
             tokio::time::sleep(limit).await;
-            if left > 0 && probe::head(route).await.is_err() {
+            if left > 0 && progress_probe::head(route).await.is_err() {
                 break;
             }
         }
@@ -177,7 +177,7 @@ async fn examine(
     found: &mut ProbedSource,
 ) -> Result<()> {
     let begun = wall_clock();
-    probe::head(route).await?;
+    progress_probe::head(route).await?;
     if let Some((state, detail)) = harm(config, route).await? {
         found.set(state, detail);
         return Ok(());
@@ -200,7 +200,7 @@ async fn examine(
                 return Ok(());
             }
             tokio::time::sleep(route.timing.periods.tick).await;
-            probe::head(route).await?;
+            progress_probe::head(route).await?;
         }
     }
     if let Some(guard) = route

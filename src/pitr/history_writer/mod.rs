@@ -5,7 +5,7 @@
 //! the range in the destination. So an interrupted run resumes with the same range, and driftless refuses a different
 //! request until that run finishes or `--force` abandons it. These commands never contact the configured source.
 
-mod guard;
+mod destination_guard;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use driftless_core::endpoint::SourceEndpoint;
 use driftless_core::error::{Error, ErrorKind, Result};
 use driftless_core::model::{BackendItem, JournalReplayRange, PipelineId, SourceTable};
 use driftless_core::store::RowStore;
-use driftless_core::timing::wall_clock;
+use driftless_core::timing_settings::wall_clock;
 use driftless_engine::replication_mode::ReplicationMode;
 use driftless_journal::pitr::{RecoveryPoint, ReplaySource, ReplaySpan, ReplaySpeed, find_point};
 use driftless_journal::relay::blocking;
@@ -23,13 +23,13 @@ use driftless_journal::{JournalDisk, JournalKeyring, JournalReader, JournalReade
 use tokio_util::sync::CancellationToken;
 
 use crate::config::{Config, PipelineConfig as Configured};
-use crate::owner;
 use crate::pipeline::lane_writer::LaneWriter;
 use crate::pipeline::live_status::LiveStatus;
 use crate::pipeline::open_pipeline::OpenPipeline;
 use crate::pipeline::pipeline_builder::{self, halt_on};
 use crate::pipeline::source_readers::ReadOnlyJournal;
-use crate::pitr::journal::HistoryBound;
+use crate::pipeline_ownership;
+use crate::pitr::journal_inspection::HistoryBound;
 use crate::recovery::execute::claims;
 use crate::state_dir::StateDir;
 
@@ -125,9 +125,9 @@ impl<'c> HistoryWriteRun<'c> {
     }
 
     /// Makes this process the owner of the pipeline, until the result is dropped.
-    pub(crate) fn own(&self) -> Result<owner::PipelineOwnership> {
+    pub(crate) fn own(&self) -> Result<pipeline_ownership::PipelineOwnership> {
         let local = StateDir::new(&self.config.state_dir, self.id.as_str());
-        owner::acquire(&local)?
+        pipeline_ownership::acquire(&local)?
             .ok_or_else(|| self.refusal("the command is already running on this machine"))
     }
 

@@ -10,10 +10,10 @@ use driftless_dynamodb as dynamodb;
 use driftless_etcd::EtcdSettings;
 use driftless_postgres as postgres;
 use driftless_sqlite as sqlite;
-use driftless_teleport::filter::item_classes::ItemClass;
-use driftless_teleport::filter::rules::{
+use driftless_teleport::filter::filter_rules::{
     FilterProfile, FilterRules, RenameRule, ReplaceRule, ValueSubstitution,
 };
+use driftless_teleport::filter::item_classes::ItemClass;
 
 struct FakeEnvironment;
 

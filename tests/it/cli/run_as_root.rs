@@ -5,7 +5,7 @@ use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, symlink};
 use std::path::Path;
 use std::process::Command;
 
-use driftless_objects::layout::UNFINISHED;
+use driftless_objects::object_layout::UNFINISHED;
 use driftless_testkit::program::TestSite;
 use driftless_testkit::teleport::{SqliteDb, items};
 use driftless_testkit::until::PATIENCE;

@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use driftless_core::timing::VARIABLE;
+use driftless_core::timing_settings::VARIABLE;
 use driftless_testkit::etcd::{self, EtcdRelease, EtcdServer};
 use driftless_testkit::program::{CommandOutput, TestSite};
 use driftless_testkit::{paths, timing};

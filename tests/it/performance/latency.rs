@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use driftless_core::timing::TimingSettings;
+use driftless_core::timing_settings::TimingSettings;
 use driftless_testkit::bench::{self, Measurement};
 use driftless_testkit::etcd::{self, EtcdRelease, EtcdServer, EtcdSetup, TestCertificates};
 use driftless_testkit::latency_link::{LatencyLink, LinkUsage};

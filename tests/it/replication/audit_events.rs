@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use driftless::config::{self, Config};
 use driftless_core::batch_pool::BatchPool;
 use driftless_core::yaml::ProcessEnvironment;
-use driftless_teleport::audit::source::AuditSourceTransform;
+use driftless_teleport::audit::source_transform::AuditSourceTransform;
 use driftless_testkit::audit::AuditBackend::{self, Dynamodb, Files, Postgresql};
 use driftless_testkit::audit::{APP, NIL, TestAuditLog, event, events, item};
 use driftless_testkit::program::TestSite;

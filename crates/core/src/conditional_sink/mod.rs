@@ -13,16 +13,16 @@
 //!
 //! After such a failure, the claim reads the records again and decides again.
 
-mod writer;
+mod lane_writer;
 
 use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
-pub use self::writer::{CommitResponse, LaneCommitSender};
+pub use self::lane_writer::{CommitResponse, LaneCommitSender};
 use crate::backoff::RetryBackoff;
 use crate::error::{Error, Result};
-use crate::ledger::{LaneTakeover, refuse_if_claimed, refuse_neighbours};
+use crate::lane_ownership::{LaneTakeover, refuse_if_claimed, refuse_neighbours};
 use crate::model::{
     CheckFinding, DataLayout, LaneClaim, LaneRecord, PipelineId, PipelineRecord, SourceTable,
 };
@@ -231,7 +231,7 @@ impl<R: CheckpointStore> ConditionalSink<R> {
             .ok_or_else(busy)?;
         Ok((
             claimed.record.clone(),
-            writer::start(&self.records, claim, claimed),
+            lane_writer::start(&self.records, claim, claimed),
         ))
     }
 

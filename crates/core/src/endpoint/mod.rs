@@ -6,37 +6,37 @@
 //! [`EndpointSettings::open_source`] returns a [`SourceEndpoint`], and [`EndpointSettings::open_sink`] a [`SinkEndpoint`]. What only
 //! some backends have is a capability with a type of its own, such as a [`ReplicationSlotAdmin`] or a [`DatabaseAdmin`].
 
-mod capabilities;
+mod admin_capabilities;
 
-mod listed_tables;
-mod lost_source;
-mod registration;
+mod backend_registration;
+mod listed_tables_store;
+mod lost_source_stub;
 mod scratch_store;
 mod settings;
-mod topic;
+mod topic_endpoint;
 
 use std::sync::Arc;
 
 use serde_json::Value;
 
-pub use self::capabilities::{
+pub use self::admin_capabilities::{
     BackendInspector, DatabaseAdmin, EndpointSummary, GlobalTableReplicas, ItemSizeLimitProbe,
     NewConnectionProbe, ReplicationSlotAdmin, SchemaSyncScope, WriteUnits, are_mirrored,
 };
-pub use self::registration::{BackendRegistration, EventCodec, RawConverter, ReadSettings};
+pub use self::backend_registration::{BackendRegistration, EventCodec, RawConverter, ReadSettings};
 pub use self::scratch_store::{SCRATCH_PREFIX, ScratchStore, ScratchStoreFactory};
 pub use self::settings::{
     EndpointSettings, PipelineOptions, PipelineSide, SourceCharacteristics, SourceSetupPermissions,
     settings_of,
 };
-pub use self::topic::{CAPTURE_SILENCE, TopicReader, TopicWriter};
+pub use self::topic_endpoint::{CAPTURE_SILENCE, TopicReader, TopicWriter};
 use crate::control_record::ControlRecordStore;
 use crate::error::Result;
 use crate::model::SourceTable;
+use crate::row_transform::{RowTransform, TransformedRows};
 use crate::sink::Sink;
 use crate::source::Source;
 use crate::store::RowStore;
-use crate::transform::{RowTransform, TransformedRows};
 
 /// An opened source.
 #[derive(Clone)]

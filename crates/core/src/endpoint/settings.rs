@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use serde_json::Value;
 
-use crate::convert::columns::ColumnReader;
+use crate::convert::column_reader::ColumnReader;
 use crate::endpoint::{BackendRegistration, SinkEndpoint, SourceEndpoint};
 use crate::error::Result;
 use crate::model::{BackendName, DataLayout, DatasetKind, EventRetention, TopicPartition};

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::model::batch::ArenaSpan;
+use crate::model::change_batch::ArenaSpan;
 use crate::model::{ChangeBatch, ChangeOp, Checkpoint, PartitionId, RowChange};
 
 /// An ordered selection of changes from batches. By the time a sink gets it, each key occurs only once. Bodies are not

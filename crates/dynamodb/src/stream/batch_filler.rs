@@ -11,7 +11,7 @@ use driftless_core::model::{ChangeBatch, Position, PositionDerivation, SourceTab
 use driftless_core::store::RowStore as _;
 use tokio::sync::mpsc;
 
-use super::record;
+use super::record_conversion;
 use super::shard_offset::{
     ShardOffset, {self},
 };
@@ -66,7 +66,8 @@ impl StreamBatchFiller {
             }
             let table = waiting.table(&self.table);
             while let Some(record) = records.next_if(|_| at.snapshot().is_some()) {
-                at = record::push(record, &self.keys, &at, waiting, table).map_err(failed)?;
+                at = record_conversion::push(record, &self.keys, &at, waiting, table)
+                    .map_err(failed)?;
             }
 
             let current = self
@@ -92,7 +93,8 @@ impl StreamBatchFiller {
             while batch.bytes() < self.pool.batch_bytes()
                 && let Some(record) = records.next()
             {
-                at = record::push(record, &self.keys, &at, &mut batch, table).map_err(failed)?;
+                at = record_conversion::push(record, &self.keys, &at, &mut batch, table)
+                    .map_err(failed)?;
             }
             self.send(batch).await?;
         }

@@ -19,21 +19,21 @@
 //! | `tail` | opens the stream that the engine reads |
 
 mod batch_filler;
-mod client;
-mod follow;
+pub(crate) mod change_stream;
 pub(crate) mod head_requests;
 mod lenient_parser;
 mod page_requests;
 pub(crate) mod poll_schedule;
 pub(crate) mod reader_limit;
-pub(crate) mod record;
+pub(crate) mod record_conversion;
 mod resume_check;
 pub(crate) mod shard_lineage;
 pub(crate) mod shard_offset;
 mod shared_state;
 mod snapshot_overlap;
-pub(crate) mod tail;
+mod stream_follower;
+mod streams_client;
 
-pub(crate) use client::{DynamoStreamsClient, ShardReadError};
 pub(crate) use resume_check::{followable, snapshot_position};
 pub(crate) use shared_state::SharedStreamState;
+pub(crate) use streams_client::{DynamoStreamsClient, ShardReadError};

@@ -7,8 +7,8 @@ use driftless_core::error::{Error, Result};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
-use super::client::{DynamoStreamsClient, ShardReadError, ShardRecordPage};
 use super::shard_offset::ShardOffset;
+use super::streams_client::{DynamoStreamsClient, ShardReadError, ShardRecordPage};
 
 /// LIMIT: bytes of memory that a page of 1 MB takes while it is parsed. This decides how many pages are requested at
 /// the same time.

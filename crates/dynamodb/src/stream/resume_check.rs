@@ -20,12 +20,12 @@ use driftless_core::store::RowStore as _;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use tokio::time::{Instant, sleep};
 
-use super::client::{DynamoStreamsClient, ShardReadError, lost};
 use super::shard_lineage::{ShardLineage, ShardProgress, leaves};
 use super::shard_offset::{
     ShardOffset, {self},
 };
 use super::shared_state::SharedStreamState;
+use super::streams_client::{DynamoStreamsClient, ShardReadError, lost};
 use crate::connect::DynamoTableClient;
 use crate::describe_table::{DynamoTableDescription, present};
 use crate::key_codec::DynamoKeyCodec;

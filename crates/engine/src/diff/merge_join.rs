@@ -7,7 +7,7 @@ use driftless_core::convert::RowConverter;
 use driftless_core::error::Result;
 use driftless_core::model::{ChangeBatch, UnixMicros};
 
-use crate::diff::compare;
+use crate::diff::row_comparison;
 
 /// A page of one scan.
 pub(super) struct MergeJoinInputPage {
@@ -62,7 +62,7 @@ pub(super) fn step(
 ) -> Result<Option<MergeJoinFinishedPage>> {
     let mut source_ends_first = source.is_some();
     if let (Some(source), Some(sink)) = (source.as_mut(), sink.as_mut()) {
-        let by_key = compare::by_key(&sink.rows);
+        let by_key = row_comparison::by_key(&sink.rows);
         let mut met = Vec::new();
         for index in source.unpaired().0 {
             if let Some(&counterpart) = by_key.get(source.rows.key(index)) {
@@ -71,7 +71,7 @@ pub(super) fn step(
                 met.push(index);
             }
         }
-        let found = compare::against_sink(&source.rows, &met, &sink.rows, converter, now)?;
+        let found = row_comparison::against_sink(&source.rows, &met, &sink.rows, converter, now)?;
         source
             .differing
             .extend(found.into_iter().map(|(index, _)| index));

@@ -1,11 +1,11 @@
 //! Reads two stores and finds their differences. Writes nothing.
 
-pub mod compare;
 pub mod comparison_counts;
-pub(crate) mod key_digest;
+pub(crate) mod fork_point_search;
 pub(crate) mod key_lookup;
+pub(crate) mod key_set_digest;
 mod merge_join;
-pub mod missing_events;
-pub(crate) mod recent_changes;
+pub mod replica_only_events;
 pub(crate) mod rollback_loss;
-pub mod verify;
+pub mod row_comparison;
+pub mod store_verification;

@@ -2,7 +2,7 @@
 //! nothing, or only what is written again anyway.
 //!
 //! No value says when it was written. So a change after the rollback looks like a lost one, and counts, unless the
-//! [recent changes](super::recent_changes) tell the two apart. So a harmless [`SourceFork`] is remembered: the replica
+//! [recent changes](super::fork_point_search) tell the two apart. So a harmless [`SourceFork`] is remembered: the replica
 //! may meet it again much later, if its own name moves to a copy from before the resync.
 
 use std::collections::{BTreeSet, HashMap};
@@ -12,7 +12,7 @@ use driftless_core::error::Result;
 use driftless_core::model::{ChangeBatch, Checkpoint};
 use driftless_core::page_reader::{PageReader, each_row_within};
 
-use super::recent_changes::KeysChangedSinceFork;
+use super::fork_point_search::KeysChangedSinceFork;
 use crate::pipeline::EnginePipeline;
 
 /// LIMIT: bytes of one side that are compared at a time.

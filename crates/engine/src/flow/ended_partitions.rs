@@ -19,7 +19,7 @@ use driftless_core::model::{Checkpoint, CheckpointMarker, PartitionId, Position}
 /// LIMIT: partitions in one step. It keeps the commit small if many partitions have closed; later steps do the rest.
 const AT_ONCE: usize = 128;
 
-/// A change of the checkpoint that every lane has to commit; see [`crate::flow::dispatcher::LaneDispatcher::entry`].
+/// A change of the checkpoint that every lane has to commit; see [`crate::flow::lane_dispatcher::LaneDispatcher::entry`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct CheckpointUpdate {
     /// Partitions to remove from the checkpoint.

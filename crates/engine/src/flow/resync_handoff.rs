@@ -9,12 +9,12 @@ use std::collections::HashSet;
 
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{ChangeBatch, ChangeOp, Checkpoint, PartitionId, Position};
-use driftless_core::telemetry::waits::waiting;
+use driftless_core::telemetry::wait_registry::waiting;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, oneshot};
 
 use crate::flow::changed_key_window::{ChangedKeyWindow, ConcurrentRowChange};
-use crate::flow::dispatcher::LaneDispatcher;
+use crate::flow::lane_dispatcher::LaneDispatcher;
 
 /// A request of the comparer.
 enum ResyncRequest {
@@ -187,10 +187,10 @@ mod tests {
     use driftless_core::model::PositionDerivation;
 
     use super::*;
-    use crate::flow::frontier::CommitFrontier;
-    use crate::lane::progress::LaneProgress;
-    use crate::lane::queue::inbox;
-    use crate::lane::router::LaneWork;
+    use crate::flow::commit_frontier::CommitFrontier;
+    use crate::lane::lane_progress::LaneProgress;
+    use crate::lane::lane_queue::inbox;
+    use crate::lane::lane_router::LaneWork;
 
     fn tail_batch(key: &str, to: u8) -> ChangeBatch {
         let mut batch = ChangeBatch::unpooled();

@@ -13,7 +13,7 @@ use driftless_core::error::{Error, Result};
 use driftless_core::model::{ChangeBatch, PartitionId, Position, PositionDerivation, RowChange};
 
 use crate::lane::LaneStateMachine;
-use crate::lane::router::{LaneBatchShare, LaneWork};
+use crate::lane::lane_router::{LaneBatchShare, LaneWork};
 
 /// Why the lane stopped taking changes before its queue was empty.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -10,17 +10,17 @@
 //! While the sink is busy, the lane collects arriving changes for the next commit. So commits grow when the sink is the
 //! slower side, and stay small when it is not. `commit_builder` decides where a commit ends.
 
-pub(crate) mod append_only;
-pub(crate) mod coalesce;
+pub(crate) mod append_only_filter;
+pub(crate) mod change_coalescer;
 pub(crate) mod commit_builder;
-pub mod executor;
-pub(crate) mod keepalive;
-pub(crate) mod patches;
-pub mod progress;
-pub(crate) mod queue;
-pub(crate) mod read_ahead;
-pub mod router;
-pub mod runner;
+pub mod lane_executor;
+pub(crate) mod lane_keepalive;
+pub mod lane_progress;
+pub(crate) mod lane_queue;
+pub mod lane_router;
+pub mod lane_runner;
+pub(crate) mod partial_updates;
+pub(crate) mod read_ahead_tracker;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -33,11 +33,11 @@ use driftless_core::model::{
     UnixMicros, shown,
 };
 use driftless_core::sink::CommitLimits;
-use driftless_core::timing::TaskPeriods;
+use driftless_core::timing_settings::TaskPeriods;
 
-use crate::lane::coalesce::ChangeCoalescer;
+use crate::lane::change_coalescer::ChangeCoalescer;
 use crate::lane::commit_builder::CommitBoundaryReason;
-use crate::lane::router::LaneWork;
+use crate::lane::lane_router::LaneWork;
 
 /// LIMIT: the longest time that a lane delays a commit to coalesce changes to *hot rows*, which change very often. The
 /// lane waits only if the stream lags and at least half of the collected changes overwrite earlier ones. The wait
@@ -56,7 +56,7 @@ const NEXT_CHANGE_WAIT: Duration = Duration::from_millis(20);
 /// The whole row may be a hundred times as large as the patch.
 const PATCH_BYTES: usize = 64 << 10;
 
-/// What the lane's [`runner`] has to do next.
+/// What the lane's [`lane_runner`] has to do next.
 #[derive(Debug)]
 pub enum LaneAction {
     /// Stage this piece of a large source transaction.

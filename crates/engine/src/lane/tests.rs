@@ -4,7 +4,7 @@ use driftless_core::model::{ChangeBatch, PositionDerivation, RowChange};
 use driftless_testkit::memory;
 
 use super::*;
-use crate::lane::router::LaneBatchShare;
+use crate::lane::lane_router::LaneBatchShare;
 
 fn lane() -> LaneStateMachine {
     let limits = CommitLimits {

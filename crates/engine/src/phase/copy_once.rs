@@ -14,19 +14,19 @@ use driftless_core::model::{
 };
 use driftless_core::page_reader::PageReader;
 use driftless_core::store::RowStore;
-use driftless_core::telemetry::waits::waiting;
+use driftless_core::telemetry::wait_registry::waiting;
 
-use crate::admission::WriteRefusal;
 use crate::claimed_lanes::{ClaimedLanes, PREPARE, SETTLE, SessionWakeup, TABLES};
 use crate::diff::comparison_counts::ComparisonCounts;
-use crate::diff::key_digest::KeySetDigest;
+use crate::diff::key_set_digest::KeySetDigest;
+use crate::engine_status::PipelinePhase;
 use crate::flow::resync_handoff::ResyncHandoff;
+use crate::phase::initial_snapshot;
 use crate::phase::resync::{OnPage, ResyncComparer, all_ranges, swept_ranges};
-use crate::phase::snapshot;
 use crate::pipeline::EnginePipeline;
-use crate::status::PipelinePhase;
 use crate::status_reason::StatusReason;
-use crate::{gauges, preflight, session_plan};
+use crate::write_admission::WriteRefusal;
+use crate::{pipeline_gauges, preflight, session_plan};
 
 /// LIMIT: the page size, in bytes, of the scan that computes the digest of the sink's keys.
 const PAGE_BYTES: usize = 1 << 20;
@@ -61,7 +61,7 @@ pub(crate) async fn run(
 ) -> Result<CopyOutcome> {
     let pipeline = claimed.pipeline;
     claimed.set_phase(PipelinePhase::Snapshot, StatusReason::Copying);
-    snapshot::align_lanes(claimed, lanes).await?;
+    initial_snapshot::align_lanes(claimed, lanes).await?;
     let newest = session_plan::newest_clone(lanes);
     let last = FullScanId::Clone(newest);
     let entry = FullScanId::Clone(newest).id();
@@ -96,7 +96,7 @@ pub(crate) async fn run(
             .prepare(pipeline.converter.sink_tables(&tables), first),
     )
     .await?;
-    let (store, one_moment) = snapshot::view(pipeline).await?;
+    let (store, one_moment) = initial_snapshot::view(pipeline).await?;
     pipeline.demote(false).await?;
     let walk = if resumes {
         last
@@ -109,7 +109,7 @@ pub(crate) async fn run(
     let converter = pipeline.converter.as_ref();
     let now = pipeline.clock.wall();
     claimed.signals.set_fills_empty_sink(first);
-    snapshot::copy(claimed, walk, &store, &mut |page| {
+    initial_snapshot::copy(claimed, walk, &store, &mut |page| {
         count(converter, now, page, &mut copied)
     })
     .await?;
@@ -146,7 +146,7 @@ pub(crate) async fn run(
         CheckpointMarker::Loaded.id(),
         session_plan::cloned(&pipeline.settings.scope.extent, &copied.keys),
     ];
-    snapshot::finish(claimed, walk, &entries).await?;
+    initial_snapshot::finish(claimed, walk, &entries).await?;
     claimed.drain().await?;
     Ok(copied)
 }
@@ -190,7 +190,7 @@ async fn begin(
     } else {
         claimed.pipeline.source_store.ranges(count).await?
     };
-    upto.extend(snapshot::range_entries(walk, &ranges));
+    upto.extend(initial_snapshot::range_entries(walk, &ranges));
     // This copy does not follow the source, so remove the positions that an earlier `run` reached. A later `run` begins
     // at a new head and resyncs.
     claimed
@@ -245,7 +245,7 @@ async fn compare(
             break tally;
         }
     };
-    gauges::compared(pipeline.settings.id.as_str(), &tally);
+    pipeline_gauges::compared(pipeline.settings.id.as_str(), &tally);
     claimed.flush().await?;
     Ok((tally, common))
 }

@@ -1,12 +1,12 @@
 //! The phases of a session: what it does with its claimed lanes.
 
-mod consistency;
+pub mod brake_hold;
+mod consistency_tracker;
 pub mod copy_once;
 pub(crate) mod covered_tables;
-pub(crate) mod follow;
-pub(crate) mod gap;
-pub mod hold;
+pub(crate) mod follow_changes;
+pub(crate) mod initial_snapshot;
 mod lineage_watch;
 pub(crate) mod resync;
-pub(crate) mod snapshot;
 pub(crate) mod stale_tables;
+pub(crate) mod stream_gap;

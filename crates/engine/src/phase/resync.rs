@@ -22,16 +22,16 @@ use driftless_core::model::{
 use driftless_core::store::{RowStore, ScanRange};
 
 use crate::claimed_lanes::ClaimedLanes;
-use crate::diff::compare::{self, RowDifference};
 use crate::diff::comparison_counts::ComparisonCounts;
-use crate::diff::key_digest::KeySetDigest;
 use crate::diff::key_lookup::KeyLookup;
+use crate::diff::key_set_digest::KeySetDigest;
+use crate::diff::row_comparison::{self, RowDifference};
+use crate::engine_status::ScanProgress;
 use crate::flow::changed_key_window::ChangedKeyWindow;
 use crate::flow::resync_handoff::ResyncHandoff;
-use crate::lane::append_only::AppendOnlyFilter;
+use crate::lane::append_only_filter::AppendOnlyFilter;
 use crate::pipeline::EnginePipeline;
 use crate::preflight;
-use crate::status::ScanProgress;
 
 /// LIMIT: pages to read in one window. A larger value keeps the window open longer, so more rows change meanwhile, and
 /// a crash repeats more work. A smaller value needs more requests for the source's head, up to one per window.
@@ -269,17 +269,22 @@ impl<'a> ResyncComparer<'a> {
         let mut found = Vec::new();
         let mut protected = HashSet::new();
         while let Some((asked, held)) = others.next().await? {
-            let differences =
-                compare::to_resync(&page, &asked, &held, converter, self.pipeline.clock.wall())?;
+            let differences = row_comparison::to_resync(
+                &page,
+                &asked,
+                &held,
+                converter,
+                self.pipeline.clock.wall(),
+            )?;
             if let Some(keep) = &self.pipeline.replaced {
-                let there = compare::by_key(&held);
+                let there = row_comparison::by_key(&held);
                 let replaced = differences
                     .iter()
                     .filter_map(|(index, _)| there.get(page.row(*index).key).copied());
                 keep.keep(&held, &replaced.collect::<Vec<_>>(), Some(&page))?;
             }
             if let Some(log) = &self.pipeline.append_only {
-                let there = compare::by_key(&held);
+                let there = row_comparison::by_key(&held);
                 let now = self.pipeline.clock.wall();
                 let is_protected = |index: &usize| {
                     there
@@ -332,7 +337,7 @@ impl<'a> ResyncComparer<'a> {
         );
         let mut found = Vec::new();
         while let Some((asked, held)) = others.next().await? {
-            found.extend(compare::extras(
+            found.extend(row_comparison::extras(
                 &page,
                 &asked,
                 &held,
@@ -392,7 +397,7 @@ impl<'a> ResyncComparer<'a> {
                 .source
                 .get(table, &keys, ChangeBatch::unpooled())
                 .await?;
-            let images_by_key = compare::by_key(&images);
+            let images_by_key = row_comparison::by_key(&images);
             let number = rows.table(table);
             for key in keys {
                 match images_by_key.get(key) {

@@ -23,17 +23,17 @@ use driftless_core::model::{
     SourceTable,
 };
 use driftless_core::page_reader::each_row_of;
-use driftless_core::transform::RowTransform;
+use driftless_core::row_transform::RowTransform;
 
-use crate::brake::DamageBrake;
 use crate::claimed_lanes::ClaimedLanes;
+use crate::damage_brake::DamageBrake;
 use crate::diff::comparison_counts::ComparisonCounts;
+use crate::engine_status::StaleTable;
 use crate::phase::covered_tables;
 use crate::phase::resync::ResyncComparer;
 use crate::pipeline::EnginePipeline;
 use crate::session_plan::{self, SessionPlan};
-use crate::status::StaleTable;
-use crate::{gauges, preflight};
+use crate::{pipeline_gauges, preflight};
 
 /// Returns whether a table may become stale now. The walks of a generation need all their tables.
 pub(crate) fn may_isolate(claimed: &ClaimedLanes<'_>) -> bool {
@@ -88,7 +88,7 @@ fn add<'n>(
         .into_iter()
         .partition(|name| stale.contains_key(*name));
     if !new.is_empty() {
-        gauges::tables_stale(pipeline.settings.id.as_str(), &new.join(", "), why);
+        pipeline_gauges::tables_stale(pipeline.settings.id.as_str(), &new.join(", "), why);
     }
     pipeline.status.update(|status| {
         status
@@ -105,7 +105,7 @@ fn stop(pipeline: &EnginePipeline, name: &str, error: &Error) {
         table.error.replace(error.to_string())
     });
     if before != Some(error.to_string()) {
-        gauges::table_stopped(pipeline.settings.id.as_str(), name, error);
+        pipeline_gauges::table_stopped(pipeline.settings.id.as_str(), name, error);
     }
 }
 
@@ -414,9 +414,9 @@ impl TablesReadyForResync {
 
     /// Shows that the tables are consistent. [`Self::record`] must be durable.
     pub(crate) fn publish(&self, pipeline: &EnginePipeline) {
-        self.tables
-            .iter()
-            .for_each(|table| gauges::table_resynced(pipeline.settings.id.as_str(), &table.name));
+        self.tables.iter().for_each(|table| {
+            pipeline_gauges::table_resynced(pipeline.settings.id.as_str(), &table.name)
+        });
         pipeline.status.update(|status| {
             status
                 .stale_tables

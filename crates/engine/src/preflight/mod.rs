@@ -1,7 +1,7 @@
 //! Checks that the source and the destination belong together. The destination may hold data that this pipeline did not
 //! write, and the source may no longer be the one that was copied.
 
-pub mod refusals;
+pub mod preflight_refusals;
 mod seeded_destination;
 mod source_identity;
 
@@ -14,11 +14,11 @@ pub use self::source_identity::{distrust, holds_records, rollback};
 pub(crate) use self::source_identity::{
     lost_cluster, refuse_other_source, refuse_untrusted_source, source_entries, untrusted_source,
 };
-use crate::admission::WriteRefusal;
-use crate::gauges;
 use crate::pipeline::EnginePipeline;
+use crate::pipeline_gauges;
 use crate::preflight::seeded_destination::RowSampleComparison;
 use crate::session_plan::SessionPlan;
+use crate::write_admission::WriteRefusal;
 
 /// What a refusal says was attempted.
 const OPEN: &str = "open the destination";
@@ -50,7 +50,7 @@ pub async fn holds_data(pipeline: &EnginePipeline) -> Result<bool> {
 
     // An audit log keeps the events that it has.
     if pipeline.append_only.is_none() {
-        gauges::written_over(settings.id.as_str());
+        pipeline_gauges::written_over(settings.id.as_str());
     }
     Ok(true)
 }
@@ -89,7 +89,7 @@ pub(crate) async fn lanes(
         fit = fit => fit,
         () = late => Err(Error::transient("the source is silent")),
     };
-    gauges::lane_count(
+    pipeline_gauges::lane_count(
         pipeline.settings.id.as_str(),
         recorded,
         wanted,

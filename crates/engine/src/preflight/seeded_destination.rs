@@ -8,10 +8,10 @@ use std::collections::HashMap;
 use driftless_core::error::Result;
 use driftless_core::page_reader::PageReader;
 
-use crate::admission::WriteRefusal;
-use crate::diff::compare;
 use crate::diff::key_lookup::KeyLookup;
+use crate::diff::row_comparison;
 use crate::pipeline::EnginePipeline;
+use crate::write_admission::WriteRefusal;
 
 /// LIMIT: number of ranges to sample in a large table, and bytes of rows to read from each range.
 const RANGES: usize = 8;
@@ -59,10 +59,10 @@ impl RowSampleComparison {
                 let converter = pipeline.converter.as_ref();
                 let now = pipeline.clock.wall();
                 there += rows.len();
-                let extras = compare::extras(&page, &asked, &rows, converter, now)?;
+                let extras = row_comparison::extras(&page, &asked, &rows, converter, now)?;
                 found.expired += extras.iter().filter(|(_, is_expired)| *is_expired).count();
-                found.same +=
-                    rows.len() - compare::against_sink(&rows, &all, &page, converter, now)?.len();
+                found.same += rows.len()
+                    - row_comparison::against_sink(&rows, &all, &page, converter, now)?.len();
             }
             found.rows += page.len();
             found.extra += page.len().saturating_sub(there);

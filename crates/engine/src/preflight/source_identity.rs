@@ -13,10 +13,10 @@ use driftless_core::page_reader::PageReader;
 use driftless_core::store::RowStore;
 
 use super::UPDATE;
-use crate::admission::WriteRefusal;
 use crate::pipeline::EnginePipeline;
 use crate::replication_mode::ReplicationMode;
 use crate::session_plan;
+use crate::write_admission::WriteRefusal;
 
 /// How the source is related to the replica.
 pub(super) enum SourceIdentityCheck {

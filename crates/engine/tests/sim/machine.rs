@@ -19,8 +19,8 @@ use driftless_core::error::{Error, Result};
 use driftless_core::model::UnixMicros;
 use driftless_core::source::BoxedFuture;
 use driftless_engine::clock::Clock;
-use driftless_engine::lane::executor::LaneExecutor;
-use driftless_engine::lane::runner::{LaneRunner, LaneStepResult};
+use driftless_engine::lane::lane_executor::LaneExecutor;
+use driftless_engine::lane::lane_runner::{LaneRunner, LaneStepResult};
 
 use crate::rng::Rng;
 

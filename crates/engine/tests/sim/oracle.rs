@@ -12,7 +12,7 @@ use driftless_core::model::{
     Checkpoint, CheckpointMarker, FullScanId, PartitionId, PipelineId, Position,
 };
 use driftless_core::sink::Sink;
-use driftless_engine::lane::router::LaneRouter;
+use driftless_engine::lane::lane_router::LaneRouter;
 use driftless_engine::session_plan::{self, SessionPlan};
 use driftless_testkit::memory::{
     AppliedCommit, MemoryDatabase, MemoryRowBody, MemorySink, RowVersion,

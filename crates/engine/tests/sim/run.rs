@@ -13,13 +13,13 @@ use driftless_core::model::{
     Checkpoint, ConsentScope, OwnerId, PipelineId, StoredPipelineSettings,
 };
 use driftless_core::sink::CommitLimits;
-use driftless_core::timing::TimingSettings;
-use driftless_engine::admission::Overrides;
+use driftless_core::timing_settings::TimingSettings;
 use driftless_engine::diff::comparison_counts::ComparisonCounts;
+use driftless_engine::engine_status::{EngineStatus, EngineStatusHandle, PipelinePhase};
 use driftless_engine::pipeline::{EnginePipeline, EngineSettings, RepairRequest};
 use driftless_engine::replication_mode::ReplicationMode;
 use driftless_engine::session_plan;
-use driftless_engine::status::{EngineStatus, EngineStatusHandle, PipelinePhase};
+use driftless_engine::write_admission::Overrides;
 use driftless_testkit::memory::{
     MemoryDatabase, MemoryDatabaseDump, MemoryRowBody, MemorySink, SinkBackup, converter,
 };

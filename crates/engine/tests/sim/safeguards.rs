@@ -17,10 +17,10 @@ use driftless_core::model::{
 };
 use driftless_core::sink::Sink;
 use driftless_core::source::BoxedFuture;
-use driftless_engine::brake::DeletionThreshold;
 use driftless_engine::clock::Clock;
+use driftless_engine::damage_brake::DeletionThreshold;
+use driftless_engine::engine_status::EngineStatusHandle;
 use driftless_engine::pipeline::EnginePipeline;
-use driftless_engine::status::EngineStatusHandle;
 use driftless_testkit::memory::{
     AppliedCommit, CallOutcome, FaultPlan, FaultPoint, MemoryDatabase, MemorySink, TransactionWrite,
 };

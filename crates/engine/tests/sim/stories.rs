@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use driftless_core::model::{PartitionId, PipelineId, Position};
 use driftless_engine::clock::Clock as _;
+use driftless_engine::engine_status::PipelinePhase;
 use driftless_engine::session_plan;
-use driftless_engine::status::PipelinePhase;
 use driftless_testkit::memory::{
     CallOutcome, FaultPlan, FaultPoint, MemoryRowBody, ScriptedFaults, TransactionWrite,
 };

@@ -7,7 +7,7 @@
 //! [`EtcdCluster::ask`] is for requests that are safe to repeat, and may try each peer once. [`EtcdCluster::once`] sends any
 //! other request only once, and its caller decides what a lost answer means.
 
-pub(crate) mod lease;
+pub(crate) mod lease_expiry_reader;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -22,12 +22,12 @@ use tokio::time::error::Elapsed;
 use tokio::time::timeout;
 use tonic::transport::Endpoint;
 
-use crate::connect::lease::LeaseCache;
+use crate::connect::lease_expiry_reader::LeaseCache;
 use crate::errors::{EtcdErrorCause, NO_TLS, cause, is_cut_off, timed_out, translate_error};
 use crate::key_codec::EtcdKeyCodec;
 use crate::options::EtcdOptions;
-use crate::tls;
-use crate::version::{EtcdVersion, OLDEST, STATUS_ROOT_ONLY};
+use crate::peer_endpoints;
+use crate::version_defects::{EtcdVersion, OLDEST, STATUS_ROOT_ONLY};
 
 /// LIMIT: the largest response that driftless accepts. etcd advises values of up to 1.5 MiB, and pages are far smaller.
 pub(crate) const MAX_ANSWER: usize = 32 << 20;
@@ -164,7 +164,7 @@ impl EtcdCluster {
         if options.peers.is_empty() {
             return Err(Error::config("cannot connect to etcd: `peers` is empty"));
         }
-        tls::endpoints(options)?;
+        peer_endpoints::endpoints(options)?;
         user(options)?;
         let leases = LeaseCache::new(options.lease_budget);
         Ok(Self(Arc::new(EtcdClusterInner {
@@ -212,7 +212,7 @@ impl EtcdCluster {
         };
         // A rotation of certificates and passwords may be writing these files right now, so a later attempt may
         // succeed.
-        let endpoints = tls::endpoints(self.options()).map_err(Error::blame_server)?;
+        let endpoints = peer_endpoints::endpoints(self.options()).map_err(Error::blame_server)?;
         let user = user(self.options()).map_err(Error::blame_server)?;
         let mut failure: Option<Error> = None;
         let mut others: Vec<u64> = Vec::new();
@@ -586,7 +586,7 @@ fn user(options: &EtcdOptions) -> Result<Option<(String, String)>> {
             path.display()
         ))
     };
-    let text = String::from_utf8(tls::read("password_file", path)?)
+    let text = String::from_utf8(peer_endpoints::read("password_file", path)?)
         .map_err(|_| wrong("it is not UTF-8 text"))?;
     // Teleport trims the password too.
     let password = text.trim();

@@ -11,14 +11,14 @@ use std::time::Duration;
 
 use driftless_core::error::{ErrorKind, Result};
 use driftless_core::source::BoxedFuture;
-use driftless_core::timing::wall_clock;
+use driftless_core::timing_settings::wall_clock;
 use etcd_client::proto::PbKeyValue;
 use futures_util::future::join_all;
 use tokio::time::Instant;
 
 use super::lease_schedule::LeasePollSchedule;
 use super::poll;
-use crate::connect::lease::{LeaseExpiry, LeaseTtlResponse};
+use crate::connect::lease_expiry_reader::{LeaseExpiry, LeaseTtlResponse};
 use crate::read_rows::EtcdRowReader;
 
 /// LIMIT: the most leases that one read polls. The setting `lease_budget` limits the rate of these requests.

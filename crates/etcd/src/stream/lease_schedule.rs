@@ -13,7 +13,7 @@ use std::time::Duration;
 use driftless_core::model::UnixMicros;
 use tokio::time::Instant;
 
-use crate::connect::lease::LeaseExpiry;
+use crate::connect::lease_expiry_reader::LeaseExpiry;
 
 /// LIMIT: leases that are tracked, some 150 bytes each. A queue holds the ids of further leases, up to the same number.
 /// Queued leases count as overdue.

@@ -12,13 +12,13 @@
 //! | `shared_state` | the state that the source and the task share |
 //! | `tail` | opens the stream that the engine reads |
 
-mod follow;
+pub(crate) mod change_stream;
 mod lease_refresh;
 pub(crate) mod lease_schedule;
-mod read_ahead;
+mod read_ahead_watches;
 pub(crate) mod revision_assembler;
 mod shared_state;
-pub(crate) mod tail;
+mod stream_follower;
 mod watch_connection;
 pub(crate) mod watch_health;
 

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use driftless_core::timing::TimingSettings;
+use driftless_core::timing_settings::TimingSettings;
 use tokio::time::Instant;
 
 /// LIMIT: the pause between two requests to a watch that is known to be behind. The server answers from memory.

@@ -349,7 +349,7 @@ async fn a_member_that_reports_its_status_only_to_root_is_usable() {
         ..options(&server, prefix)
     };
     assert_eq!(get(&store(&with("/app/")), &[b"/k"]).await[0].value(), b"v");
-    let told: Vec<String> = Box::pin(driftless_etcd::check::look(&with("/app/")))
+    let told: Vec<String> = Box::pin(driftless_etcd::preflight_checks::look(&with("/app/")))
         .await
         .iter()
         .map(|finding| finding.what.clone())

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use driftless_core::model::{DataLayout, PipelineId};
-use driftless_etcd::body::EtcdRowBody;
+use driftless_etcd::row_body::EtcdRowBody;
 use driftless_etcd::{EtcdCluster, EtcdOptions, EtcdPipelineSide, EtcdSink, EtcdSource, EtcdStore};
 use driftless_testkit::conformance::{ConformanceRig, RowKind};
 use driftless_testkit::etcd::{

@@ -10,7 +10,7 @@ use driftless_core::model::{
     StoredPipelineSettings, UnixMicros,
 };
 use driftless_core::sink::{Sink, SinkWriter};
-use driftless_etcd::body::EtcdRowBody;
+use driftless_etcd::row_body::EtcdRowBody;
 use driftless_etcd::{EtcdCluster, EtcdOptions, EtcdPipelineSide, EtcdSink};
 use driftless_testkit::etcd::{
     EtcdRelease, EtcdServer, EtcdSetup, FaultProxy, NetworkFault, {self},

@@ -7,8 +7,8 @@ use driftless_core::model::{Checkpoint, Position};
 
 use super::batch_split;
 use super::recovery_point::{RecoveryPoint, RecoveryTarget};
-use crate::reader::{JournalReadOutcome, JournalReader};
-use crate::records::JournalEventRecord;
+use crate::journal_reader::{JournalReadOutcome, JournalReader};
+use crate::journal_records::JournalEventRecord;
 use crate::{
     JournalDisk, JournalKeyring, JournalSnapshot, SnapshotTableCoverage, snapshots, unbroken,
 };

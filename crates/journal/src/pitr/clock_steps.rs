@@ -8,10 +8,10 @@ use std::sync::Arc;
 
 use driftless_core::error::Result;
 use driftless_core::model::{ChangeBatch, PartitionId, UnixMicros};
-use driftless_core::timing::went_back;
+use driftless_core::timing_settings::went_back;
 
-use crate::reader::{JournalReadOutcome, JournalReader};
-use crate::records::JournalEventRecord;
+use crate::journal_reader::{JournalReadOutcome, JournalReader};
+use crate::journal_records::JournalEventRecord;
 use crate::seek::state_at_segment;
 use crate::segment_index::SegmentIndex;
 use crate::segment_reader::{SegmentReadResult, SegmentReader, head_of, segments};

@@ -15,8 +15,8 @@ use driftless_core::model::{
 
 use super::clock_steps::{TargetTimeAmbiguity, TargetTimeCrossing, place};
 use super::{batch_split, instant};
-use crate::reader::{JournalReadOutcome, JournalReader};
-use crate::records::{JournalEventRecord, JournalState};
+use crate::journal_reader::{JournalReadOutcome, JournalReader};
+use crate::journal_records::{JournalEventRecord, JournalState};
 use crate::seek::{continued_at, has_lost_partition, segments_until, snapshots, state_at_segment};
 use crate::segment_reader::{head_of, segments};
 use crate::{JournalDisk, JournalKeyring, JournalSnapshot};

@@ -13,7 +13,7 @@ use driftless_core::store::{RowStore, ScanRange};
 use parking_lot::Mutex;
 
 use super::span_reader::add_tables;
-use crate::reader::{JournalReadOutcome, JournalReader};
+use crate::journal_reader::{JournalReadOutcome, JournalReader};
 use crate::relay::blocking;
 use crate::{JournalDisk, JournalKeyring, JournalSnapshot};
 

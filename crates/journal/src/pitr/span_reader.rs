@@ -10,8 +10,8 @@ use driftless_core::model::{ChangeBatch, Checkpoint, SourceTable, UnixMicros, co
 use jiff::Timestamp;
 
 use super::{ReplaySpan, batch_split, instant};
-use crate::reader::{JournalReadOutcome, JournalReader};
-use crate::records::JournalEventRecord;
+use crate::journal_reader::{JournalReadOutcome, JournalReader};
+use crate::journal_records::JournalEventRecord;
 use crate::segment_reader::segments;
 
 /// LIMIT: [`survey`] reads about this many bytes at a time.

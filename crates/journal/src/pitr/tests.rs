@@ -230,7 +230,7 @@ fn replay_across_a_gap_or_damage_is_refused() {
     assert_eq!(given(&faulty, at(spot(1)), at(spot(3)), 9), [1, 2]);
     assert_eq!(given(&faulty, at(spot(10)), at(spot(12)), 9), [10, 11]);
     // Flip a bit near the end of the first segment.
-    let name = crate::format::segment_name(segments(&faulty).unwrap()[0]);
+    let name = crate::header_format::segment_name(segments(&faulty).unwrap()[0]);
     let mut file = disk(&faulty).open(&name).unwrap();
     let end = file.length().unwrap() - 3;
     let mut byte = [0];

@@ -9,7 +9,7 @@ use driftless_core::error::{Error, ErrorKind, Result};
 use driftless_core::model::{ChangeBatch, Checkpoint, PartitionId, Position, PositionDerivation};
 use driftless_core::source::{BoxedFuture, ChangeStream};
 
-use super::capture_hub::copy_of;
+use super::shared_capture_state::copy_of;
 use super::{JournalRelay, RunningCapture, blocking};
 use crate::crash_recovery::ASIDE;
 use crate::{JournalEventRecord, JournalSnapshot, JournalWriter};

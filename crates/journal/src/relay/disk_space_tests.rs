@@ -8,7 +8,7 @@ use std::time::Duration;
 use driftless_core::model::Position;
 use driftless_core::store::RowStore;
 
-use super::snapshot_tests::{fixed, notes, whole};
+use super::snapshot_taker_tests::{fixed, notes, whole};
 use super::tests::{Numbers, at, pool, settings, stream, take_batch, until};
 use super::*;
 use crate::faulty_disk::FaultyDisk;

@@ -15,7 +15,7 @@ use driftless_core::model::{Checkpoint, CheckpointMarker, Position};
 use driftless_core::source::{ChangeStream, Source};
 use parking_lot::Mutex;
 
-use super::capture_hub::SharedCaptureState;
+use super::shared_capture_state::SharedCaptureState;
 
 /// The names of tables.
 pub(super) type TableNames = BTreeSet<String>;

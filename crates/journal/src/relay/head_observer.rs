@@ -12,14 +12,14 @@ use std::time::Duration;
 
 use driftless_core::model::{ChangeBatch, Checkpoint, UnixMicros};
 use driftless_core::source::{CompletenessEvidence, PollingCaptureProfile, Source};
-use driftless_core::timing::TaskPeriods;
+use driftless_core::timing_settings::TaskPeriods;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 use super::RelaySettings;
-use super::capture_hub::SharedCaptureState;
+use super::shared_capture_state::SharedCaptureState;
 
 /// Keeps the observations of a journal, also across restarts.
 pub trait HeadObservationLog: Send + Sync {

@@ -22,28 +22,28 @@
 //! tail that a pipeline opens starts another capture. If no pipeline opens a tail, `restart` starts the capture. After
 //! the disk has failed, no capture starts any more.
 
-mod appender;
-mod capture;
-mod capture_hub;
+mod backlog_batch_joiner;
+mod capture_restart;
 mod capture_start;
 #[cfg(test)]
 mod disk_space_tests;
 mod excluded_tables;
-mod flusher;
-mod follower;
+mod flush_thread;
 #[cfg(test)]
 mod forget_tests;
 mod frame_index;
 mod head_observer;
-mod invalidation;
-mod joined_runs;
+mod journal_appender;
+mod journal_follower;
+mod reader_invalidation;
 mod recent_batches;
 mod release_tracker;
-mod restart;
-mod roll_up;
-mod snapshot;
+mod shared_capture_state;
+mod snapshot_roll_up;
+mod snapshot_taker;
 #[cfg(test)]
-mod snapshot_tests;
+mod snapshot_taker_tests;
+mod source_capture;
 #[cfg(test)]
 mod tests;
 
@@ -57,23 +57,23 @@ use driftless_core::model::{Checkpoint, UnixMicros};
 use driftless_core::source::{
     BoxedFuture, ChangeStream, CompletenessEvidence, PollingCaptureProfile, Source,
 };
-use driftless_core::timing::TaskPeriods;
+use driftless_core::timing_settings::TaskPeriods;
 use tokio::sync::{Mutex, Notify};
 use tokio::task::JoinHandle;
 
-use self::appender::{AppendRequest, GroupCommit, JournalAppender};
-use self::capture_hub::SharedCaptureState;
 use self::capture_start::CaptureRequester;
 use self::excluded_tables::ExcludedTables;
-use self::flusher::FlushThread;
-use self::follower::JournalFollower;
+use self::flush_thread::FlushThread;
 use self::head_observer::SourceHeadObserver;
 pub use self::head_observer::{CapturePause, HeadObservationLog, SourceHeadObservation};
-use self::invalidation::ValidResumeCheckpoints;
+use self::journal_appender::{AppendRequest, GroupCommit, JournalAppender};
+use self::journal_follower::JournalFollower;
+use self::reader_invalidation::ValidResumeCheckpoints;
 pub use self::release_tracker::AckPolicy;
 use self::release_tracker::SourceReleaseTracker;
-pub use self::snapshot::SnapshotSettings;
-use self::snapshot::{RollUpSettings, SnapshotTaker};
+use self::shared_capture_state::SharedCaptureState;
+pub use self::snapshot_taker::SnapshotSettings;
+use self::snapshot_taker::{RollUpSettings, SnapshotTaker};
 use crate::{
     JournalDisk, JournalKeyring, JournalOptions, JournalRetention, JournalSnapshot, JournalWriter,
     unbroken,
@@ -432,7 +432,7 @@ impl JournalRelay {
         let source = Arc::clone(&self.source);
         let left_out = Arc::clone(&self.left_out);
         let tick = self.settings.periods.tick;
-        let capture = tokio::spawn(capture::run(
+        let capture = tokio::spawn(source_capture::run(
             source,
             tail,
             Arc::clone(&hub),
@@ -491,7 +491,7 @@ impl JournalRelay {
         let hub = Arc::clone(&running.insert(begun).hub);
         let name = self.settings.name.clone();
         let pause = self.settings.periods.retry;
-        tokio::spawn(restart::watch(
+        tokio::spawn(capture_restart::watch(
             Arc::downgrade(self),
             name,
             Arc::clone(&hub),

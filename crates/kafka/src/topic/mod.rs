@@ -1,8 +1,8 @@
 //! The handles of a topic and of its Kafka cluster. All pipelines of a pipeline share them, and read the capture's
 //! newest state through them.
 
-pub(crate) mod group;
-pub(crate) mod reader;
+pub(crate) mod consumer_group;
+pub(crate) mod partition_reader;
 
 use std::collections::HashMap;
 use std::sync::{Arc, OnceLock};
@@ -12,23 +12,23 @@ use driftless_core::error::{Error, ErrorKind, Result};
 use driftless_core::model::{DataLayout, PipelineId, PipelineRecord, SourceTable};
 use driftless_core::source::BoxedFuture;
 use driftless_core::telemetry::names;
-use driftless_core::timing::TimingSettings;
+use driftless_core::timing_settings::TimingSettings;
 use parking_lot::Mutex;
 use rdkafka::consumer::{BaseConsumer, Consumer as _};
 use rdkafka::error::{KafkaError, RDKafkaErrorCode as Code};
 use rdkafka::message::BorrowedMessage;
 use rdkafka::{Message as _, Offset, TopicPartitionList};
 
+use crate::capture_state::{
+    RecordSequenceNumber, TableId, TopicCaptureState, {self},
+};
 use crate::connect::{
     KafkaClientCallbacks, KafkaConnectionSettings, {self},
 };
-use crate::ledger::{
-    RecordSequenceNumber, TableId, TopicCaptureState, {self},
-};
 use crate::record_format::KafkaRecordFormat;
 use crate::record_seal::{RecordSealer, TopicEncryptionKeys};
-use crate::topic::group::GroupConsumer;
-use crate::topic::reader::PartitionReader;
+use crate::topic::consumer_group::GroupConsumer;
+use crate::topic::partition_reader::PartitionReader;
 
 /// How long [`KafkaTopic::read`] caches an error. Without the cache, each pipeline would retry the read and time out in
 /// turn.
@@ -380,12 +380,12 @@ impl KafkaTopic {
         reader.read_to(&[(0, end)], |record| {
             let key = std::str::from_utf8(record.key().unwrap_or_default()).unwrap_or_default();
             let table = key
-                .strip_prefix(ledger::TABLE)
+                .strip_prefix(capture_state::TABLE)
                 .and_then(|id| id.parse().ok());
-            let opened = reader::open(&mut seal, record, &mut plain)
+            let opened = partition_reader::open(&mut seal, record, &mut plain)
                 .filter(|opened| opened.serial > metadata.serial);
             let Some(opened) = opened else {
-                has_rejected |= key == ledger::STATE;
+                has_rejected |= key == capture_state::STATE;
                 metadata
                     .covered
                     .extend(table.and_then(|id| Some((id, Arc::clone(metadata.tables.get(&id)?)))));
@@ -396,11 +396,12 @@ impl KafkaTopic {
                 return Ok(());
             };
             metadata.serial = opened.serial;
-            if key == ledger::STATE {
+            if key == capture_state::STATE {
                 opened.value.clone_into(&mut newest);
             } else if let Some(id) = table {
                 metadata.covered.remove(&id);
-                Arc::make_mut(&mut metadata.tables).insert(id, ledger::decode_table(opened.value)?);
+                Arc::make_mut(&mut metadata.tables)
+                    .insert(id, capture_state::decode_table(opened.value)?);
             }
             Ok(())
         })?;

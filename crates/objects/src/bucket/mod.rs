@@ -1,16 +1,16 @@
 //! The objects in a bucket of S3 or GCS, or in a container of Azure, through the crate `object_store`.
 //!
-//! `requests.rs` sends what that crate lacks: `listing.rs`, `attributes.rs` and `s3.rs` use it. `errors.rs` translates
-//! errors, and `iam.rs` writes AWS policies.
+//! `signed_requests.rs` sends what that crate lacks: `bucket_listing.rs`, `object_attributes.rs` and `s3.rs` use it. `errors.rs` translates
+//! errors, and `iam_policy.rs` writes AWS policies.
 
-mod attributes;
-mod connections;
+mod bucket_listing;
+mod bucket_protection;
 mod errors;
-pub mod iam;
-mod listing;
-mod protection;
-mod requests;
+mod http_clients;
+pub mod iam_policy;
+mod object_attributes;
 mod s3;
+mod signed_requests;
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -36,11 +36,11 @@ use object_store::{
 };
 use tokio::sync::OnceCell;
 
+use self::bucket_listing::BucketListingRequest;
 use self::errors::{NO_BUCKET, translated};
-use self::iam::BucketPrincipal;
-use self::listing::BucketListingRequest;
-use self::requests::{BucketHttpClient, BucketRequest, CloudRequestSigner};
-use crate::layout::{ObjectLayout, from_azure, in_azure};
+use self::iam_policy::BucketPrincipal;
+use self::signed_requests::{BucketHttpClient, BucketRequest, CloudRequestSigner};
+use crate::object_layout::{ObjectLayout, from_azure, in_azure};
 use crate::settings::{ObjectEndpointSettings, ObjectLocation};
 use crate::store::{
     BucketProtection, ListedObject, ObjectAttributes, ObjectStorage, ResumableMultipartUpload,
@@ -299,7 +299,7 @@ impl BucketStore {
             tried.extend(["ListBucketVersions", "PutObject"]);
             if user != BucketPrincipal::Shipper {
                 found.extend(s3.protections().await?.1.iter().map(CheckFinding::of_error));
-                tried.extend(iam::READ_SETTINGS);
+                tried.extend(iam_policy::READ_SETTINGS);
             }
             if let Some(object) = self
                 .list("", "")
@@ -316,7 +316,7 @@ impl BucketStore {
             }
         }
 
-        let mut untried = iam::actions(&self.settings, user);
+        let mut untried = iam_policy::actions(&self.settings, user);
         untried.retain(|action| {
             action
                 .strip_prefix("s3:")
@@ -604,7 +604,11 @@ impl ObjectStorage for BucketStore {
     fn exists(&self) -> BoxedFuture<'_, bool> {
         Box::pin(async {
             // No object has this prefix, so the answer is short.
-            match self.list(crate::layout::UNFINISHED, "").try_next().await {
+            match self
+                .list(crate::object_layout::UNFINISHED, "")
+                .try_next()
+                .await
+            {
                 Err(error) if error.code() == Some(NO_BUCKET) => Ok(false),
                 listed => listed.map(|_| true),
             }

@@ -13,13 +13,13 @@ use object_store::aws::{AmazonS3, AmazonS3Builder, AwsCredential, Checksum};
 use object_store::client::HttpConnector as _;
 use object_store::{Certificate, ClientOptions, CredentialProvider, HeaderMap, HeaderValue};
 
-use super::connections::ExpiringHttpConnector;
 use super::errors::NO_BUCKET;
-use super::requests::{
+use super::http_clients::ExpiringHttpConnector;
+use super::signed_requests::{
     BucketHttpClient, BucketRequest, CloudRequestSigner, ExpectedBucketOwner, OWNER,
 };
 use super::{BucketClients, options, retries};
-use crate::layout::UNFINISHED;
+use crate::object_layout::UNFINISHED;
 use crate::settings::S3Location;
 use crate::store::BucketProtection;
 
@@ -340,7 +340,8 @@ impl S3SpecificClient {
             bucket.bucket
         );
         let is_locked = answer.is_ok_and(|answer| answer.contains("<Mode>"));
-        (!is_locked).then(|| CheckFinding::warning(what, super::iam::lock(bucket).join(" && ")))
+        (!is_locked)
+            .then(|| CheckFinding::warning(what, super::iam_policy::lock(bucket).join(" && ")))
     }
 
     /// Returns a warning if versioning is off. Returns `None` if it is on, or if the request fails.

@@ -1,7 +1,7 @@
 //! Creates and checks what driftless needs at a server.
 //!
-//! - [`slot`] and [`publication`] create, inspect and drop the replication slot and the publication.
-//! - [`head`] finds the end of the server's log. [`snapshot_position`] finds a position from which the server keeps all
+//! - [`replication_slot`] and [`publication`] create, inspect and drop the replication slot and the publication.
+//! - [`wal_head`] finds the end of the server's log. [`snapshot_position`] finds a position from which the server keeps all
 //!   changes.
 //! - `database` creates the database of a destination. `side_summary` reads the properties to compare between two
 //!   servers.
@@ -10,15 +10,15 @@
 //! driftless changes a source only if `manage` allows it. If not, it returns an error with the statement to run.
 
 pub(crate) mod auth_server_role;
-pub(crate) mod change_feed;
-pub(crate) mod database;
-pub mod head;
+pub(crate) mod change_feed_check;
+pub(crate) mod create_database;
+pub(crate) mod endpoint_summary;
 pub mod publication;
+pub mod replication_slot;
 pub mod resume_check;
-pub(crate) mod rollback;
+pub(crate) mod rollback_detection;
 pub(crate) mod server_settings;
-pub(crate) mod side_summary;
-pub mod slot;
 pub mod snapshot_position;
-pub(crate) mod switchover;
+pub(crate) mod switchover_watcher;
 mod timeline_history;
+pub mod wal_head;

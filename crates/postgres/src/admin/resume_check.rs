@@ -11,9 +11,9 @@
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{Checkpoint, Position};
 
-use crate::admin::head::ServerIdentity;
-use crate::admin::slot::ReplicationSlotState;
+use crate::admin::replication_slot::ReplicationSlotState;
 use crate::admin::timeline_history::WalTimelineFork;
+use crate::admin::wal_head::ServerIdentity;
 use crate::wire::lsn::Lsn;
 
 /// The state of a server at the time when a stream is opened.

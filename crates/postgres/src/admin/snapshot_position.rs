@@ -12,13 +12,13 @@ use std::time::{Duration, Instant};
 
 use driftless_core::error::{Error, Result};
 use driftless_core::model::Checkpoint;
-use driftless_core::telemetry::waits::WaitGuard;
+use driftless_core::telemetry::wait_registry::WaitGuard;
 use tokio_postgres::Client;
 
-use crate::admin::head::{self, ServerIdentity};
 use crate::admin::publication;
+use crate::admin::replication_slot::{self, ReplicationSlotState};
 use crate::admin::server_settings::{ServerSettings, last_slot, require_decoding};
-use crate::admin::slot::{self, ReplicationSlotState};
+use crate::admin::wal_head::{self, ServerIdentity};
 use crate::connect::PostgresConnector;
 use crate::connect::feed_connections::ChangeFeedConnections;
 use crate::errors::translate;
@@ -72,11 +72,13 @@ pub async fn snapshot_position(
         let facts = ServerSettings::read(client, &name).await?;
         require_decoding(&facts)?;
         if !followed {
-            let state = slot::wait_until_free(client, &name, endpoint.application_name()).await?;
+            let state =
+                replication_slot::wait_until_free(client, &name, endpoint.application_name())
+                    .await?;
             return Ok((facts, state));
         }
 
-        let mut state = slot::inspect(client, &name).await?;
+        let mut state = replication_slot::inspect(client, &name).await?;
         if let Some(state) = &mut state {
             state
                 .reader
@@ -84,10 +86,10 @@ pub async fn snapshot_position(
         }
         Ok((facts, state))
     };
-    let (identity, (facts, state)) = tokio::try_join!(head::identify(conn), slot)?;
+    let (identity, (facts, state)) = tokio::try_join!(wal_head::identify(conn), slot)?;
     // After a failover or restore, keep the slot only if its confirmed position is after the timeline switch, see
     // `prove`.
-    let fork = head::ancestors(conn, identity.timeline).await?.pop();
+    let fork = wal_head::ancestors(conn, identity.timeline).await?.pop();
     let confirmed = state
         .as_ref()
         .and_then(|state| state.confirmed)
@@ -115,7 +117,7 @@ pub async fn snapshot_position(
                 state.map_or_else(String::new, |_| format!(
                     "select pg_drop_replication_slot('{name}'); "
                 )),
-                slot::statement(&name)
+                replication_slot::statement(&name)
             )));
         }
         let outdated = predates_failover
@@ -130,9 +132,9 @@ pub async fn snapshot_position(
                 why,
                 "dropping a replication slot that can no longer be used"
             );
-            slot::drop(client, &name).await?;
+            replication_slot::drop(client, &name).await?;
         }
-        slot::create(conn, client, &name, LOG_INTERVAL).await?;
+        replication_slot::create(conn, client, &name, LOG_INTERVAL).await?;
     }
     loop {
         // The server decodes each change with the publication as it was at that time. So the pin must come after all
@@ -142,7 +144,7 @@ pub async fn snapshot_position(
         }
         let (published, at, ()) = tokio::try_join!(
             publication::inspect(client, &publication),
-            head::flushed(client),
+            wal_head::flushed(client),
             wait_until_visible(client)
         )?;
         if publication::inspect(client, &publication).await? == published {
@@ -162,9 +164,9 @@ pub(crate) async fn confirmed_checkpoint(
     options: &PostgresOptions,
 ) -> Result<Option<Checkpoint>> {
     let client = endpoint.borrow().await?;
-    let identity = head::identify(&mut endpoint.replication().await?).await?;
+    let identity = wal_head::identify(&mut endpoint.replication().await?).await?;
     let name = options.slot();
-    let state = slot::inspect(&client, &name).await?;
+    let state = replication_slot::inspect(&client, &name).await?;
     client.give_back();
     let is_usable = usable(state.as_ref(), &name, &identity, endpoint)?;
     let confirmed = state

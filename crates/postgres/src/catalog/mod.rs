@@ -7,26 +7,26 @@
 //! All statements are read-only. Definitions are read in a transaction of their own with an empty search path, so every
 //! name in them comes out qualified. Nothing here reads a table's contents.
 
-mod key;
-mod pattern;
-pub(crate) mod query;
-pub(crate) mod read;
-mod types;
+pub(crate) mod catalog_query;
+pub(crate) mod catalog_statements;
+mod column_types;
+mod row_key_choice;
+mod table_pattern;
 
 use std::time::{Duration, Instant};
 
+pub(crate) use catalog_statements::version;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::DataLayout;
-pub use pattern::{TablePattern, covers};
-pub(crate) use read::version;
+pub use table_pattern::{TablePattern, covers};
 use tokio_postgres::Client;
 
-use self::query::CatalogQueryTables;
+use self::catalog_query::CatalogQueryTables;
 use crate::errors::LOCKED;
 use crate::kv_row;
 use crate::options::PostgresOptions;
 use crate::session::TypedQueries as _;
-use crate::table_shape::TableDefinition;
+use crate::table_definition::TableDefinition;
 
 /// Expands to SQL that names the equality of the B-tree operator class `oc` for which `$condition` holds, or is null if
 /// a plain `=` finds it. An extension's operator may be outside the search path.
@@ -143,18 +143,20 @@ pub async fn find(
                 let found = teleport(client, need).await?;
                 let is_missing = found.tables.is_empty() && found.refused.is_empty();
                 return if is_missing {
-                    Err(read::no_kv(client).await?)
+                    Err(catalog_statements::no_kv(client).await?)
                 } else {
                     Ok(found)
                 };
             }
             ReplicatedTableScope::Raw(patterns) => patterns,
         };
-        let (oids, mut refused) = read::matching(client, patterns).await?;
-        let mut found = read::tables(client, CatalogQueryTables::Oids(&oids), need).await?;
+        let (oids, mut refused) = catalog_statements::matching(client, patterns).await?;
+        let mut found =
+            catalog_statements::tables(client, CatalogQueryTables::Oids(&oids), need).await?;
         refused.append(&mut found.refused);
         found.refused = refused;
-        let binary = binary_is_portable(&found.tables) && read::version(client).await? >= 140_000;
+        let binary = binary_is_portable(&found.tables)
+            && catalog_statements::version(client).await? >= 140_000;
         found
             .tables
             .iter_mut()
@@ -172,8 +174,8 @@ pub(crate) async fn counterparts(
     sources: &[TableDefinition],
 ) -> Result<Vec<TableDefinition>> {
     in_transaction(client, || async move {
-        let oids = read::named(client, sources).await?;
-        let mut found = read::tables(
+        let oids = catalog_statements::named(client, sources).await?;
+        let mut found = catalog_statements::tables(
             client,
             CatalogQueryTables::Oids(&oids),
             CatalogReadPurpose::Columns,
@@ -210,7 +212,7 @@ pub(crate) async fn teleport_counterpart(client: &Client) -> Result<Option<Table
 /// Reads the definition of Teleport's table, if there is one. The definition always says that rows are in
 /// binary form. If a server streams rows as text, [`kv_row::KvColumnIndexes::to_binary`] converts them.
 async fn teleport(client: &Client, need: CatalogReadPurpose) -> Result<DiscoveredTables> {
-    let mut found = read::tables(client, CatalogQueryTables::Teleport, need).await?;
+    let mut found = catalog_statements::tables(client, CatalogQueryTables::Teleport, need).await?;
     for shape in &mut found.tables {
         kv_row::KvColumnIndexes::of(shape)?;
         shape.flat_key = true;
@@ -253,7 +255,7 @@ pub(crate) async fn by_oid(
     binary: bool,
 ) -> Result<DiscoveredTables> {
     in_transaction(client, || async move {
-        let mut found = read::tables(
+        let mut found = catalog_statements::tables(
             client,
             CatalogQueryTables::Oids(oids),
             CatalogReadPurpose::Tail,

@@ -11,16 +11,15 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use driftless_aws::rds;
+use driftless_aws::rds_auth_token;
 use driftless_core::error::{Error, ErrorKind, Result};
-use driftless_core::timing::PeerTimeouts;
+use driftless_core::timing_settings::PeerTimeouts;
 use driftless_core::yaml::SecretString;
 use tokio::sync::OnceCell;
 use tokio::time::Instant;
 use tokio_postgres::Client;
 use tokio_postgres::error::SqlState;
 
-use crate::connect::auth::LoginCredentials;
 use crate::connect::conninfo::{
     Host, HostTarget, PostgresConnectionInfo, SslMode, TargetSessionAttrs,
 };
@@ -29,12 +28,13 @@ use crate::connect::login::{
     DriverLogin, LoginHandshake, ServerWriteMode, WireProtocolLogin, announced_pid,
 };
 use crate::connect::pooler::{self, PoolerKind};
-use crate::connect::replication::{ReplicationCommandError, ReplicationConnection};
+use crate::connect::replication_connection::{ReplicationCommandError, ReplicationConnection};
 use crate::connect::tls::TlsSetup;
+use crate::connect::wire_authentication::LoginCredentials;
 use crate::connect::{cloud_token, dsn_parser, passfile, service_file};
 use crate::errors::{self, translate};
 use crate::options::{AuthMode, PostgresOptions};
-use crate::session::settings::{assign, assign_in_process};
+use crate::session::session_settings::{assign, assign_in_process};
 use crate::session::{PooledSession, SessionPool, SessionSettings, TypedQueries as _};
 
 /// A PostgreSQL database to connect to: the parsed connection string, and how to log in. Cheap to clone.
@@ -571,7 +571,7 @@ impl PostgresConnector {
         };
         let account = driftless_aws::AwsSettings {
             resource: format!("PostgreSQL at {target}"),
-            region: rds::region_of(host).map(str::to_owned),
+            region: rds_auth_token::region_of(host).map(str::to_owned),
             ..Default::default()
         };
         let session = self
@@ -579,7 +579,7 @@ impl PostgresConnector {
             .aws
             .get_or_try_init(|| Box::pin(driftless_aws::find(&account)))
             .await?;
-        rds::token(session, &format!("{host}:{}", target.port), user).await
+        rds_auth_token::token(session, &format!("{host}:{}", target.port), user).await
     }
 
     pub(super) async fn password(

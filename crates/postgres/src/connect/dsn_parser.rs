@@ -176,7 +176,7 @@ pub(crate) fn url_without_passwords(text: &str) -> Option<String> {
 
 /// Percent-encodes a value for a URL or a form.
 pub(super) fn encode(text: &str) -> String {
-    utf8_percent_encode(text, driftless_aws::rds::QUERY).to_string()
+    utf8_percent_encode(text, driftless_aws::rds_auth_token::QUERY).to_string()
 }
 
 /// Advice for a user name or a password that contains a character with a meaning in URLs.

@@ -13,14 +13,14 @@ use tokio_postgres::config::{self, SslNegotiation};
 use tokio_postgres::tls::{ChannelBinding, TlsConnect, TlsStream};
 use tokio_postgres::{Client, SimpleQueryMessage};
 
-use crate::connect::auth::{self, LoginCredentials};
 use crate::connect::conninfo::HostTarget;
 use crate::connect::dial::ConnectFailure;
-use crate::connect::replication::ReplicationConnection;
+use crate::connect::replication_connection::ReplicationConnection;
 use crate::connect::server_stream::ServerSocketStream;
+use crate::connect::wire_authentication::{self, LoginCredentials};
 use crate::errors;
 use crate::session::SessionSettings;
-use crate::session::settings::ParameterAssignments;
+use crate::session::session_settings::ParameterAssignments;
 
 /// Whether a server accepts writes, for matching `target_session_attrs`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -165,7 +165,7 @@ impl LoginHandshake for WireProtocolLogin {
         if let Some(options) = &credentials.info.options {
             parameters.push(("options", options));
         }
-        let started = auth::start(&mut conn, &parameters, credentials).await;
+        let started = wire_authentication::start(&mut conn, &parameters, credentials).await;
         started
             .map_err(|error| refused(error.during(format!("connect to PostgreSQL at {target}"))))?;
         Ok(conn)

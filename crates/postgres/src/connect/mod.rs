@@ -3,7 +3,6 @@
 //! [`PostgresConnector`] is the only entry point. It opens two kinds of connection, which share the code up to the login: driver
 //! sessions ([`PostgresConnector::session`]), and replication connections that bypass the driver ([`PostgresConnector::replication`]).
 
-mod auth;
 mod channel_binding;
 mod cloud_token;
 mod connector;
@@ -16,13 +15,14 @@ mod libpq_environment;
 mod login;
 mod passfile;
 mod pooler;
-mod replication;
+mod replication_connection;
 mod server_stream;
 mod service_file;
 mod tls;
+mod wire_authentication;
 
 pub use connector::PostgresConnector;
 pub(crate) use connector::start_time;
 pub use conninfo::PostgresConnectionInfo;
 pub(crate) use pooler::PoolerKind;
-pub use replication::{ReplicationCommandError, ReplicationConnection, TextRow};
+pub use replication_connection::{ReplicationCommandError, ReplicationConnection, TextRow};

@@ -9,7 +9,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use driftless_core::error::{Error, Result};
-use driftless_core::tls::{self, CertificateVerifier, TlsVerifyMode};
+use driftless_core::tls_verification::{self, CertificateVerifier, TlsVerifyMode};
 use rustls::ClientConfig;
 use rustls::crypto::{CryptoProvider, aws_lc_rs};
 use rustls::pki_types::pem::PemObject;
@@ -188,7 +188,7 @@ fn certificates(key: &str, path: &Path) -> Result<Vec<CertificateDer<'static>>> 
     let file = format!("{key} {}", path.display());
     let text = std::fs::read(path)
         .map_err(|error| Error::config(format!("cannot read {file}")).because(error))?;
-    tls::certificates(&file, &text)
+    tls_verification::certificates(&file, &text)
 }
 
 type ClientCertificate = (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>);

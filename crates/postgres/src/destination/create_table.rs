@@ -9,11 +9,11 @@ use driftless_core::error::{Error, Result};
 use driftless_core::model::CheckFinding;
 use tokio_postgres::error::SqlState;
 
-use super::session::DestinationSession;
+use super::destination_session::DestinationSession;
 use crate::errors::translate;
 use crate::session::TypedQueries as _;
 use crate::sql_name::{literal, qualified, quoted, unless};
-use crate::table_shape::{ReplicaIdentity, TableDefinition};
+use crate::table_definition::{ReplicaIdentity, TableDefinition};
 
 /// LIMIT: tables in one transaction. The server keeps a lock on each table, index and sequence until the transaction
 /// ends, and has room for 6 400 locks by default.

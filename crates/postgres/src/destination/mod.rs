@@ -1,9 +1,9 @@
 //! The destination database, shared by the sink and its writers.
 
 pub(crate) mod create_table;
-pub(crate) mod locks;
-pub(crate) mod session;
-pub(crate) mod table;
+pub(crate) mod destination_session;
+pub(crate) mod destination_table;
+pub(crate) mod lock_waits;
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use tokio_postgres::Client;
 
 use crate::errors::translate;
 use crate::session::TypedQueries as _;
-use crate::table_shape::TableDefinition;
+use crate::table_definition::TableDefinition;
 use crate::{PostgresConnector, PostgresOptions};
 
 /// A destination database, and what this process knows of its tables.

@@ -15,12 +15,12 @@ use tokio_postgres::error::SqlState;
 
 use super::schema::SchemaCopyStage;
 use super::schema_follower::SchemaCopyingDestination;
-use crate::destination::session::DestinationSession;
-use crate::destination::table::{DestinationColumn, DestinationTable};
-use crate::destination::{DestinationDatabase, create_table, locks};
+use crate::destination::destination_session::DestinationSession;
+use crate::destination::destination_table::{DestinationColumn, DestinationTable};
+use crate::destination::{DestinationDatabase, create_table, lock_waits};
 use crate::errors::translate;
 use crate::sql_name;
-use crate::table_shape::{ColumnDefinition, TableDefinition};
+use crate::table_definition::{ColumnDefinition, TableDefinition};
 
 /// The end of some errors: what an operator must do after adding a column by hand.
 const THEN: &str = "start again, and run `driftless verify --repair`";
@@ -82,7 +82,7 @@ pub(crate) async fn add_columns(
         let sql = add(&target.sql, column, older);
         if let Err(error) = session
             .client
-            .batch_execute(&locks::with_short_timeout(&sql))
+            .batch_execute(&lock_waits::with_short_timeout(&sql))
             .await
         {
             if error.code() == Some(&SqlState::DUPLICATE_COLUMN) {
@@ -97,9 +97,9 @@ pub(crate) async fn add_columns(
                 )));
             }
             let error = translate(&error, attempt);
-            let locked = locks::is_locked(&error);
+            let locked = lock_waits::is_locked(&error);
             return Err(if locked {
-                locks::with_lock_holder(destination, error, &target.sql).await
+                lock_waits::with_lock_holder(destination, error, &target.sql).await
             } else {
                 error
             });

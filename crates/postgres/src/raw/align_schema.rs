@@ -10,10 +10,10 @@ use super::schema::SchemaCopyStage;
 use super::schema_follower::SchemaCopyingDestination;
 use super::{add_columns, extend_types};
 use crate::catalog;
-use crate::destination::locks;
-use crate::destination::session::DestinationSession;
-use crate::destination::table::DestinationTable;
-use crate::table_shape::TableDefinition;
+use crate::destination::destination_session::DestinationSession;
+use crate::destination::destination_table::DestinationTable;
+use crate::destination::lock_waits;
+use crate::table_definition::TableDefinition;
 
 pub(crate) async fn align(
     follower: &SchemaCopyingDestination,
@@ -76,7 +76,7 @@ pub(crate) async fn align(
         }),
     };
     if matches!(how, SchemaSyncScope::Replica | SchemaSyncScope::Live) {
-        locks::lock_tables(&session).await?;
+        lock_waits::lock_tables(&session).await?;
         // The stream brings a new column or label only with the next row.
         for (shape, other) in shapes
             .iter()

@@ -10,11 +10,11 @@ use driftless_core::error::{Error, ErrorKind, Result};
 use driftless_core::model::ChangeSelection;
 
 use crate::destination::DestinationDatabase;
-use crate::destination::session::DestinationSession;
+use crate::destination::destination_session::DestinationSession;
 use crate::errors::translate;
 use crate::session::TypedQueries as _;
 use crate::sql_name::{collate, literal, qualified, quoted};
-use crate::table_shape::{TableDefinition, UserTypeKind};
+use crate::table_definition::{TableDefinition, UserTypeKind};
 
 /// Name, type and collation of an attribute of a composite type.
 type CompositeField = (String, String, Option<String>);

@@ -7,11 +7,11 @@
 use driftless_core::error::Result;
 use driftless_core::model::CheckFinding;
 
-use crate::destination::session::{DestinationSession, get};
-use crate::destination::table::DestinationTable;
+use crate::destination::destination_session::{DestinationSession, get};
+use crate::destination::destination_table::DestinationTable;
 use crate::errors::translate;
 use crate::session::TypedQueries as _;
-use crate::table_shape::TableDefinition;
+use crate::table_definition::TableDefinition;
 
 /// Without a search path, the server qualifies names as it does in the source's definitions.
 const INDEXES: &str = "\

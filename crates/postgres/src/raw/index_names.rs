@@ -11,11 +11,11 @@ use std::sync::Arc;
 use driftless_core::error::Result;
 use uuid::Uuid;
 
-use crate::destination::session::DestinationSession;
+use crate::destination::destination_session::DestinationSession;
 use crate::errors::translate;
 use crate::session::TypedQueries as _;
 use crate::sql_name;
-use crate::table_shape::TableDefinition;
+use crate::table_definition::TableDefinition;
 
 /// LIMIT: bytes in a name. The server truncates longer names.
 const NAME_MAX: usize = 63;
@@ -110,7 +110,7 @@ fn with_name(definition: &str, name: &str, other: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::table_shape::IndexDefinition;
+    use crate::table_definition::IndexDefinition;
 
     #[test]
     fn renamed_index_has_the_new_name_in_its_definition() {

@@ -19,4 +19,4 @@ pub(crate) mod schema;
 pub(crate) mod schema_follower;
 pub(crate) mod schema_objects;
 pub mod sequences;
-pub(crate) mod uncompared_data;
+pub(crate) mod unverified_data;

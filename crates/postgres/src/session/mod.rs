@@ -2,11 +2,11 @@
 //!
 //! Nothing here connects. [`crate::connect`] does, and hands its sessions to the pool.
 
-mod pool;
-pub(crate) mod settings;
+mod session_pool;
+pub(crate) mod session_settings;
 mod typed_queries;
 
-pub(crate) use pool::ExportedSnapshotName;
-pub use pool::{PooledSession, SessionPool};
-pub use settings::SessionSettings;
+pub(crate) use session_pool::ExportedSnapshotName;
+pub use session_pool::{PooledSession, SessionPool};
+pub use session_settings::SessionSettings;
 pub(crate) use typed_queries::{QueryParameters, TypedQueries};

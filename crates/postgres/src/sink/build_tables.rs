@@ -14,20 +14,20 @@ use driftless_core::error::{Error, Result};
 use driftless_core::model::{CheckFinding, DataLayout, SourceTable};
 use tokio_postgres::error::SqlState;
 
-use super::table_survey::{DestinationTableDifferences, UpcomingRowOrigin};
+use super::table_compatibility::{DestinationTableDifferences, UpcomingRowOrigin};
 use super::teleport_tables;
-use crate::audit;
+use crate::audit_codec;
 use crate::destination::create_table::{self, dry_run};
-use crate::destination::locks;
-use crate::destination::session::DestinationSession;
-use crate::destination::table::DestinationTable;
+use crate::destination::destination_session::DestinationSession;
+use crate::destination::destination_table::DestinationTable;
+use crate::destination::lock_waits;
 use crate::errors::{join_findings, translate};
 use crate::raw::add_columns::unfilled;
 use crate::raw::index_names;
 use crate::raw::schema::SchemaCopyStage;
 use crate::raw::schema_follower::SchemaCopyingDestination;
 use crate::session::TypedQueries as _;
-use crate::table_shape::TableDefinition;
+use crate::table_definition::TableDefinition;
 
 /// Returns the tables that were dropped, or that have a column without its values: see
 /// [`driftless_core::sink::Sink::lost`].
@@ -83,7 +83,7 @@ pub(super) async fn prepare(
     let session = DestinationSession::for_schema(destination).await?;
     // Each partition of a topic is a pipeline of its own, a *sibling*.
     if destination.has_siblings {
-        locks::lock_tables(&session).await?;
+        lock_waits::lock_tables(&session).await?;
     }
     // Siblings end their first copies at different times. So create keys and indexes now, not after the first copy.
     // A log file may repeat an event, which only the key finds.
@@ -134,7 +134,7 @@ pub(super) async fn prepare(
             || next == UpcomingRowOrigin::Resync
             || shapes.iter().any(|shape| shape.partition_key.is_some())
         {
-            locks::lock_tables(&session).await?;
+            lock_waits::lock_tables(&session).await?;
             Box::pin(schema.create_tables(&session, &shapes, true)).await?;
             destination.tables_changed();
         }
@@ -154,7 +154,7 @@ pub(super) async fn prepare(
         destination.tables_changed();
     }
     // A PostgreSQL source needs no such step: its table `audit_version` is copied like any other.
-    if destination.is_audit && matches!(tables, [table] if table.name == audit::EVENTS) {
+    if destination.is_audit && matches!(tables, [table] if table.name == audit_codec::EVENTS) {
         create_audit_version(&session).await?;
     }
     Ok(())
@@ -169,12 +169,12 @@ async fn create_audit_version(session: &DestinationSession) -> Result<()> {
     }
     let done = session
         .client
-        .batch_execute(&teleport_tables::version_table(audit::VERSIONS, 1))
+        .batch_execute(&teleport_tables::version_table(audit_codec::VERSIONS, 1))
         .await;
     done.map_err(|error| {
         translate(
             &error,
-            format!("create table {} in the destination", audit::VERSIONS),
+            format!("create table {} in the destination", audit_codec::VERSIONS),
         )
     })
 }
@@ -302,7 +302,7 @@ pub(crate) async fn settle(
             .chain([format!("analyze {table_sql}")])
         {
             if let Err(error) =
-                locks::run_exclusive(&session, destination, &table_sql, &statement).await
+                lock_waits::run_exclusive(&session, destination, &table_sql, &statement).await
             {
                 refused.push(refused_by_rows(&shape, &error).ok_or_else(|| broken(error))?);
             }

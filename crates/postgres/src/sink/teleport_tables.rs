@@ -5,15 +5,15 @@
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{CheckpointMarker, Position};
 
+use crate::checkpoint_records::LOCK_TABLES;
 use crate::destination::create_table;
-use crate::destination::session::DestinationSession;
-use crate::destination::table::DestinationTable;
+use crate::destination::destination_session::DestinationSession;
+use crate::destination::destination_table::DestinationTable;
 use crate::errors::translate;
-use crate::ledger::LOCK_TABLES;
 use crate::session::TypedQueries as _;
 use crate::sql_name::{literal, qualified};
-use crate::table_shape::{CreateTableScript, TableDefinition};
-use crate::{audit, kv_row};
+use crate::table_definition::{CreateTableScript, TableDefinition};
+use crate::{audit_codec, kv_row};
 
 /// The version of Teleport's schema that driftless knows.
 const VERSION: i32 = 2;
@@ -69,7 +69,7 @@ pub(super) fn kv(schema: &str) -> TableDefinition {
 pub(super) fn audit_table(shape: &TableDefinition) -> TableDefinition {
     with_script(
         shape.clone(),
-        if shape.full_name() == audit::EVENTS {
+        if shape.full_name() == audit_codec::EVENTS {
             EVENTS
         } else {
             VERSIONS

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use driftless_core::backoff::RetryBackoff;
 use driftless_core::error::Result;
-use driftless_core::telemetry::waits::WaitGuard;
+use driftless_core::telemetry::wait_registry::WaitGuard;
 
 use crate::connect::PostgresConnector;
 use crate::errors::translate;

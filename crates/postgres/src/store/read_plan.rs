@@ -11,10 +11,10 @@ use tokio_postgres::types::Type;
 
 use super::range_split::RangeBounds;
 use super::scan_order::ScanOrder;
-use crate::body::{self, ColumnValue};
 use crate::column_arrays::{BufferPool, ColumnArray, EncodedParameter, RawValue, ValueEncoding};
+use crate::row_body::{self, ColumnValue};
 use crate::sql_name;
-use crate::table_shape::{ColumnDefinition, TableDefinition};
+use crate::table_definition::{ColumnDefinition, TableDefinition};
 
 /// LIMIT: rows of a table's first page, when the length of its rows is still unknown.
 const FIRST_PAGE: usize = 256;
@@ -255,7 +255,7 @@ impl TableReadPlan {
             .map(|_| ColumnArray::new(&buffers))
             .collect();
         for key in keys {
-            let mut columns = body::key_columns(&self.shape, key);
+            let mut columns = row_body::key_columns(&self.shape, key);
             for array in &mut arrays {
                 let column = columns
                     .next()
@@ -314,7 +314,7 @@ impl TableReadPlan {
         for index in count..2 * count {
             let column = field(index)
                 .ok_or_else(|| Error::corrupt("cannot scan a table: a key column is null"))?;
-            body::push_bytes(&mut entry.key, column);
+            row_body::push_bytes(&mut entry.key, column);
         }
         Ok(entry)
     }
@@ -326,17 +326,17 @@ impl TableReadPlan {
         scratch: &mut ReusableRowBuffers,
     ) -> Result<()> {
         scratch.body.clear();
-        body::begin(&mut scratch.body, self.shape.columns.len());
+        row_body::begin(&mut scratch.body, self.shape.columns.len());
         for (index, column) in self.shape.columns.iter().enumerate() {
             let value = match field(index) {
                 None => ColumnValue::Null,
                 Some(bytes) if column.binary => ColumnValue::Binary(bytes),
                 Some(bytes) => ColumnValue::Text(bytes),
             };
-            body::push(&mut scratch.body, value);
+            row_body::push(&mut scratch.body, value);
         }
         scratch.key.clear();
-        body::key_of(&self.shape, &scratch.body, &mut scratch.key)
+        row_body::key_of(&self.shape, &scratch.body, &mut scratch.key)
     }
 }
 

@@ -12,7 +12,7 @@ use tokio_postgres::Client;
 use crate::admin::publication;
 use crate::catalog::{self, CatalogReadPurpose, DiscoveredTables, ReplicatedTableScope};
 use crate::sql_name::TableName;
-use crate::table_shape::TableDefinition;
+use crate::table_definition::TableDefinition;
 
 /// Returns the tables of `scope` that a store reads. If a stream follows the source, `following` names its publication.
 /// The result then contains only published tables or, if the publication does not exist yet, the tables that could be

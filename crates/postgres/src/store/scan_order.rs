@@ -13,7 +13,7 @@ use driftless_core::error::{Error, Result};
 
 use super::time_format;
 use crate::sql_name;
-use crate::table_shape::{ColumnDefinition, TableDefinition};
+use crate::table_definition::{ColumnDefinition, TableDefinition};
 
 /// How a cursor encodes a column's values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

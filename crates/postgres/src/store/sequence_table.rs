@@ -8,8 +8,8 @@ use driftless_core::store::ScanRange;
 
 use super::{PostgresStore, RangeBounds, StoreTableScope, TableReadPlan};
 use crate::catalog::ReplicatedTableScope;
-use crate::raw::sequences::lookup::has_free_sequences;
-use crate::raw::sequences::{self, scan};
+use crate::raw::sequences::sequence_lookup::has_free_sequences;
+use crate::raw::sequences::{self, sequence_scan};
 
 /// Returns the only range of the table of sequences.
 pub(super) fn range(table: Arc<SourceTable>) -> ScanRange {
@@ -51,7 +51,7 @@ impl PostgresStore {
             _ => &[],
         };
         let lease = self.sessions.take().await?;
-        scan::page(lease.client(), &tables, patterns, after, batch).await
+        sequence_scan::page(lease.client(), &tables, patterns, after, batch).await
     }
 
     /// Reads the sequences whose names are `keys`.
@@ -62,6 +62,6 @@ impl PostgresStore {
     ) -> Result<ChangeBatch> {
         let is_source = matches!(self.view, StoreTableScope::Source(..));
         let lease = self.sessions.take().await?;
-        scan::by_name(lease.client(), keys, is_source, batch).await
+        sequence_scan::by_name(lease.client(), keys, is_source, batch).await
     }
 }

@@ -8,15 +8,15 @@ use driftless_core::source::BoxedFuture;
 use tokio::sync::{MappedMutexGuard, Mutex, MutexGuard};
 use tokio_postgres::Client;
 
-use super::relations::TableDefinitionLookup;
-use crate::admin::{head, publication};
+use super::relation_cache::TableDefinitionLookup;
+use crate::admin::{publication, wal_head};
 use crate::catalog::{self, ReplicatedTableScope};
 use crate::connect::PostgresConnector;
 use crate::errors::translate;
 use crate::raw::schema::table_scripts::TableScriptCache;
-use crate::raw::sequences::lookup::{DiscoveredSequences, find_sequences};
+use crate::raw::sequences::sequence_lookup::{DiscoveredSequences, find_sequences};
 use crate::session::{SessionSettings, TypedQueries as _};
-use crate::table_shape::TableDefinition;
+use crate::table_definition::TableDefinition;
 use crate::wire::Lsn;
 
 /// LIMIT: how long to wait until a schema change is visible in the catalog. If driftless is a synchronous standby, the
@@ -166,7 +166,7 @@ impl TableDefinitionLookup for StreamCatalogReader {
         Box::pin(async move {
             let client = self.session.get().await?;
             let tables: Vec<u32> = self.tables.iter().map(|shape| shape.oid).collect();
-            let at = head::flushed(&client).await?;
+            let at = wal_head::flushed(&client).await?;
             let patterns = match &self.scope {
                 ReplicatedTableScope::Teleport => &[][..],
                 ReplicatedTableScope::Raw(patterns) => patterns,

@@ -14,10 +14,12 @@ use driftless_core::model::{
     ChangeBatch, ChangeOp, PartitionId, Position, PositionDerivation, SourceTable, UnixMicros,
 };
 
-use super::relations::{FollowedTable, RelationCache};
-use crate::body::{self, ColumnValue, ColumnValueIter};
+use super::relation_cache::{FollowedTable, RelationCache};
 use crate::raw::sequences;
-use crate::raw::sequences::follow::{DestinationSequenceTargets, SequenceReading, integer};
+use crate::raw::sequences::sequence_replication::{
+    DestinationSequenceTargets, SequenceReading, integer,
+};
+use crate::row_body::{self, ColumnValue, ColumnValueIter};
 use crate::wire::Lsn;
 use crate::wire::pgoutput::{OldTuple, PgoutputMessage, TupleData};
 
@@ -316,7 +318,7 @@ fn encode_key(followed: &FollowedTable, tuple: TupleData<'_>, out: &mut Vec<u8>)
         ));
     }
     out.clear();
-    body::key_of(&followed.shape, tuple.body, out)
+    row_body::key_of(&followed.shape, tuple.body, out)
 }
 
 /// Writes the row `new` to `out`, and takes the values that it lacks from the row `older`. Unless `all` is set, fills
@@ -332,7 +334,7 @@ fn fill(
     let pairs =
         ColumnValueIter::expect(new.body, count)?.zip(ColumnValueIter::expect(older.body, count)?);
     out.clear();
-    body::begin(out, count);
+    row_body::begin(out, count);
     let mut has_omitted = false;
     for (index, (value, older)) in pairs.enumerate() {
         let mut value = value?;
@@ -341,7 +343,7 @@ fn fill(
             value = older;
         }
         has_omitted |= value == ColumnValue::Unchanged;
-        body::push(out, value);
+        row_body::push(out, value);
     }
     Ok(has_omitted)
 }

@@ -2,8 +2,8 @@
 
 use super::*;
 use crate::kv_row;
-use crate::stream::relations::FollowedTable;
-use crate::table_shape::{ColumnDefinition, TableDefinition};
+use crate::stream::relation_cache::FollowedTable;
+use crate::table_definition::{ColumnDefinition, TableDefinition};
 use crate::wire::pgoutput;
 
 /// Oid of the table that the tests write to: key `a`, values `b` and `c`.
@@ -31,9 +31,9 @@ fn relations() -> RelationCache {
 /// A tuple in the stream's form: `~` null, `?` unchanged, else text.
 fn tuple(values: &[&str]) -> Vec<u8> {
     let mut out = Vec::new();
-    body::begin(&mut out, values.len());
+    row_body::begin(&mut out, values.len());
     for value in values {
-        body::push(
+        row_body::push(
             &mut out,
             match *value {
                 "~" => ColumnValue::Null,

@@ -4,23 +4,23 @@ use std::sync::{Arc, LazyLock};
 
 use driftless_core::batch_pool::BatchPool;
 use driftless_core::convert::ItemCodec as _;
-use driftless_core::convert::columns::ColumnReader as _;
+use driftless_core::convert::column_reader::ColumnReader as _;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{
     ChangeBatch, ChangeOp, Checkpoint, PartitionId, RowChange, SourceTable,
 };
 use driftless_core::source::{BoxedFuture, ChangeStream as _};
 
-use super::receiver_link::{DisconnectReason, WalReceiverChannel};
-use super::relations::TableDefinitionLookup;
-use super::tail::PostgresChangeStream;
+use super::change_stream::PostgresChangeStream;
+use super::relation_cache::TableDefinitionLookup;
+use super::wal_receiver_channel::{DisconnectReason, WalReceiverChannel};
 use crate::catalog;
-use crate::columns::PostgresColumnReader;
+use crate::column_reader::PostgresColumnReader;
 use crate::convert::PostgresItemCodec;
 use crate::kv_row;
-use crate::raw::sequences::lookup::DiscoveredSequences;
-use crate::table_shape::{ColumnDefinition, TableDefinition};
-use crate::wire::frames::{self, ErrorResponseFields, ReplicationServerMessage};
+use crate::raw::sequences::sequence_lookup::DiscoveredSequences;
+use crate::table_definition::{ColumnDefinition, TableDefinition};
+use crate::wire::message_framing::{self, ErrorResponseFields, ReplicationServerMessage};
 use crate::wire::{Lsn, test_decoding};
 
 /// Stands before each message of the output plugin. The harness replaces it by the header of a frame.
@@ -63,7 +63,7 @@ pub fn pgoutput(input: &[u8]) -> Result<()> {
     if let Ok(line) = str::from_utf8(input) {
         drop(test_decoding::parse(line));
     }
-    if let Ok(Some((ReplicationServerMessage::Error(body), _))) = frames::next(input) {
+    if let Ok(Some((ReplicationServerMessage::Error(body), _))) = message_framing::next(input) {
         ErrorResponseFields::parse(body);
     }
 
@@ -109,7 +109,7 @@ fn framed(input: &[u8]) -> Vec<u8> {
     let mut frames = unframed.to_vec();
     while let Some(messages) = rest.strip_prefix(SEPARATOR) {
         let (message, later) = messages.split_at(next(messages));
-        let length = frames::DATA_HEADER - 1 + message.len();
+        let length = message_framing::DATA_HEADER - 1 + message.len();
         frames.push(b'd');
         frames.extend((length as u32).to_be_bytes());
         frames.push(b'w');

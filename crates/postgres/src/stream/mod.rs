@@ -14,13 +14,13 @@
 
 pub(crate) mod catalog_reader;
 mod change_assembler;
+pub(crate) mod change_observer;
+pub(crate) mod change_stream;
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) mod fuzzing;
-pub(crate) mod receiver;
-pub(crate) mod receiver_link;
-mod relations;
+mod relation_cache;
 pub(crate) mod slot_monitor;
-pub(crate) mod spectator;
-mod spool;
-pub(crate) mod table_changes;
-pub(crate) mod tail;
+mod transaction_spool;
+pub(crate) mod unpublished_tables;
+pub(crate) mod wal_receiver;
+pub(crate) mod wal_receiver_channel;

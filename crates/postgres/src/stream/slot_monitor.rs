@@ -29,9 +29,9 @@ use tokio::task::JoinHandle;
 use tokio_postgres::Client;
 use tokio_postgres::error::SqlState;
 
-use super::receiver_link::WalReceiverChannel;
-use super::table_changes::{self, CatalogDifferences, TableStates};
-use crate::admin::slot::{self, ReplicationSlotState, WalRetentionLevel};
+use super::unpublished_tables::{self, CatalogDifferences, TableStates};
+use super::wal_receiver_channel::WalReceiverChannel;
+use crate::admin::replication_slot::{self, ReplicationSlotState, WalRetentionLevel};
 use crate::admin::{publication, snapshot_position};
 use crate::catalog::{self, CatalogReadPurpose, DiscoveredTables, ReplicatedTableScope};
 use crate::connect::PostgresConnector;
@@ -194,7 +194,7 @@ impl SlotMonitor {
         known.take_if(|_| !before.is_empty());
         drop(known);
         let diff = self.shared.compare_tables(client, found).await?;
-        table_changes::refuse(&diff.unreplicable)?;
+        unpublished_tables::refuse(&diff.unreplicable)?;
         diff.gap().map_or(Ok(()), Err)
     }
 
@@ -311,7 +311,7 @@ impl SlotMonitorState {
                 "cannot check the slot: the session that was just opened is missing",
             ));
         };
-        let state = slot::inspect(client, &self.options.slot())
+        let state = replication_slot::inspect(client, &self.options.slot())
             .await?
             .unwrap_or_default();
         self.set_gauges(&state);
@@ -447,7 +447,7 @@ impl SlotMonitorState {
         }
         let mut dropped = Ok(false);
         for _ in 0..DROP_RETRIES.0 {
-            dropped = slot::drop(client, &slot).await;
+            dropped = replication_slot::drop(client, &slot).await;
             match &dropped {
                 Err(error) if error.kind() == ErrorKind::Transient && !client.is_closed() => {
                     tokio::time::sleep(DROP_RETRIES.1).await;
@@ -489,10 +489,10 @@ impl SlotMonitorState {
         let mut known = self.known.lock().await;
         if self.scope == ReplicatedTableScope::Teleport {
             // Teleport has one table, and the stream follows it from the first pin on.
-            known.get_or_insert_with(|| table_changes::states(&found.tables));
+            known.get_or_insert_with(|| unpublished_tables::states(&found.tables));
         }
         let mut diff =
-            table_changes::diff(client, (&publication, manage), found, &mut known).await?;
+            unpublished_tables::diff(client, (&publication, manage), found, &mut known).await?;
         diff.leave_out(&self.stale.lock());
         drop(known);
         // A dropped table has no changes that the replica could lack.

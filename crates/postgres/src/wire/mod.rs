@@ -4,10 +4,10 @@
 //! data, so every length is checked first. `connect` connects and authenticates; `change_assembler` decides what a
 //! message *means* for a batch.
 
-pub(crate) mod frames;
 pub mod lsn;
+pub(crate) mod message_framing;
 pub(crate) mod pgoutput;
-mod reader;
 pub(crate) mod test_decoding;
+mod wire_reader;
 
 pub use lsn::Lsn;

@@ -9,8 +9,8 @@ use driftless_core::error::{Error, Result};
 use driftless_core::model::UnixMicros;
 
 use super::Lsn;
-use super::frames::EPOCH_MICROS;
-use super::reader::WireReader;
+use super::message_framing::EPOCH_MICROS;
+use super::wire_reader::WireReader;
 
 /// A row of a table, in the protocol's `TupleData` form.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

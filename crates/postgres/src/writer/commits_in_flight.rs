@@ -15,7 +15,7 @@ use driftless_core::model::LaneCommit;
 use driftless_core::source::BoxedFuture;
 use tokio::sync::mpsc;
 
-use super::lane::PostgresLaneWriter;
+use super::commit_protocol::PostgresLaneWriter;
 use super::statement_pipeline::TransactionFailure;
 use super::{JobResultSender, WriterJob};
 

@@ -4,9 +4,9 @@
 
 use driftless_core::model::{ChangeSelection, shown};
 
-use crate::body::{ColumnValue, ColumnValueIter};
+use crate::row_body::{ColumnValue, ColumnValueIter};
 use crate::sql_name;
-use crate::table_shape::{ColumnDefinition, TableDefinition, TableDefinitionCache};
+use crate::table_definition::{ColumnDefinition, TableDefinition, TableDefinitionCache};
 
 /// The OIDs of `json` and `xml`, whose binary form is their text.
 const TEXTS: [u32; 2] = [114, 142];

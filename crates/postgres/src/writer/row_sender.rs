@@ -12,18 +12,18 @@ use driftless_core::model::ChangeOp;
 use driftless_core::store::RowStore;
 use futures_util::SinkExt;
 
-use super::binding_cache::ColumnMappingCache;
-use super::sorted_changes::ChangesByTable;
-use super::sql::{self, StatementInput, StatementInputColumn};
+use super::changes_by_table::ChangesByTable;
+use super::column_mapping::TableColumnMapping;
+use super::column_mapping_cache::ColumnMappingCache;
+use super::statement_builder::{self, StatementInput, StatementInputColumn};
 use super::statement_pipeline::{StatementPipeline, StatementPurpose, TransactionFailure, start};
-use super::table_binding::TableColumnMapping;
-use crate::body::ColumnValue;
 use crate::column_arrays::{
     BufferPool, ColumnArray, EncodedParameter, TEXT_OID, ValueEncoding, copy_header, copy_row,
     copy_trailer, copy_value,
 };
-use crate::destination::session::DestinationSession;
+use crate::destination::destination_session::DestinationSession;
 use crate::raw::sequences::set_statement;
+use crate::row_body::ColumnValue;
 use crate::sql_name::TableName;
 
 /// LIMIT: bytes of rows in one statement's parameters. The server holds several copies of a parameter. With rows of 0.5
@@ -250,7 +250,7 @@ impl RowSender<'_> {
         let names: Vec<String> = (0..columns.len()).map(|i| format!("c{i}")).collect();
         let names: Vec<&str> = names.iter().map(String::as_str).collect();
         self.copy(
-            &sql::copy(&table, &names, ValueEncoding::Binary),
+            &statement_builder::copy(&table, &names, ValueEncoding::Binary),
             ValueEncoding::Binary,
             rows,
             &forms,

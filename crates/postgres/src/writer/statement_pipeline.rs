@@ -14,8 +14,8 @@ use tokio::task::JoinHandle;
 use tokio_postgres::error::{DbError, Severity, SqlState};
 
 use super::invalid_text::describe_invalid_text;
-use crate::destination::table::DestinationTable;
-use crate::destination::{DestinationDatabase, locks};
+use crate::destination::destination_table::DestinationTable;
+use crate::destination::{DestinationDatabase, lock_waits};
 use crate::errors::{translate, translate_of_rows};
 use crate::sql_name::quoted;
 
@@ -113,7 +113,7 @@ impl TransactionFailure {
     ) -> Self {
         match self {
             Self::Locked(error, Some(target)) => Self::Locked(
-                locks::with_lock_holder(destination, error, &target.sql).await,
+                lock_waits::with_lock_holder(destination, error, &target.sql).await,
                 None,
             ),
             Self::Encoding(error) => Self::Encoding(match describe_invalid_text(changes) {
@@ -179,7 +179,7 @@ pub(super) fn unique_removal(target: &DestinationTable, schema: &str, name: &str
 impl From<Error> for TransactionFailure {
     fn from(error: Error) -> Self {
         match error.kind() {
-            ErrorKind::Transient if locks::is_locked(&error) => Self::Locked(error, None),
+            ErrorKind::Transient if lock_waits::is_locked(&error) => Self::Locked(error, None),
             ErrorKind::Transient => Self::Lost(error),
             _ => Self::Other(error),
         }

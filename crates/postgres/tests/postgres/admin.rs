@@ -5,7 +5,9 @@ use std::time::{Duration, Instant};
 use driftless_core::error::{Error, ErrorKind};
 use driftless_core::model::Checkpoint;
 use driftless_core::source::Source as _;
-use driftless_postgres::admin::{head, publication, resume_check, slot, snapshot_position};
+use driftless_postgres::admin::{
+    publication, replication_slot, resume_check, snapshot_position, wal_head,
+};
 use driftless_postgres::wire::lsn::Lsn;
 use driftless_postgres::{
     PostgresConnector, PostgresOptions, PostgresSource, ReplicationConnection, SessionSettings,
@@ -63,14 +65,18 @@ impl OneTableDatabase {
     async fn prove(&self, from: &Checkpoint) -> Result<Lsn, Error> {
         let client = self.client().await;
         let mut conn = self.endpoint.replication().await.unwrap();
-        let identity = head::identify(&mut conn).await.unwrap();
-        let ancestors = head::ancestors(&mut conn, identity.timeline).await.unwrap();
+        let identity = wal_head::identify(&mut conn).await.unwrap();
+        let ancestors = wal_head::ancestors(&mut conn, identity.timeline)
+            .await
+            .unwrap();
         let server = resume_check::ServerStateAtResume {
             identity: &identity,
-            flushed: head::flushed(&client).await.unwrap(),
+            flushed: wal_head::flushed(&client).await.unwrap(),
             ancestors: &ancestors,
         };
-        let state = slot::inspect(&client, &self.options.slot()).await.unwrap();
+        let state = replication_slot::inspect(&client, &self.options.slot())
+            .await
+            .unwrap();
         resume_check::prove(&server, &self.options.slot(), state.as_ref(), from)
     }
 }
@@ -209,7 +215,7 @@ async fn creating_a_slot_waits_for_an_old_transaction_and_names_it() {
     let mut conn = f.endpoint.replication().await.unwrap();
     let lines = driftless_testkit::log_capture::CapturedLog::default();
     let made = lines.during(async {
-        let create = slot::create(
+        let create = replication_slot::create(
             &mut conn,
             &client,
             "blocked_slot",
@@ -239,8 +245,16 @@ async fn creating_a_slot_waits_for_an_old_transaction_and_names_it() {
         ),
         point.to_string()
     );
-    assert!(slot::drop(&client, "blocked_slot").await.unwrap());
-    assert!(!slot::drop(&client, "blocked_slot").await.unwrap());
+    assert!(
+        replication_slot::drop(&client, "blocked_slot")
+            .await
+            .unwrap()
+    );
+    assert!(
+        !replication_slot::drop(&client, "blocked_slot")
+            .await
+            .unwrap()
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -308,7 +322,9 @@ async fn a_recreated_or_missing_slot_is_a_gap() {
         .unwrap()
         .checkpoint(&f.options.slot());
     let client = f.client().await;
-    slot::drop(&client, &f.options.slot()).await.unwrap();
+    replication_slot::drop(&client, &f.options.slot())
+        .await
+        .unwrap();
     let error = f.prove(&checkpoint).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::PositionLost, "{error}");
     f.psql("insert into a select g, 'x' from generate_series(10, 20) g");
@@ -343,7 +359,7 @@ async fn a_slot_that_lost_its_log_is_replaced_by_the_next_pin() {
         );
         server.psql("postgres", "select pg_switch_wal()");
         server.psql("postgres", "checkpoint");
-        let state = slot::inspect(&client, &options.slot())
+        let state = replication_slot::inspect(&client, &options.slot())
             .await
             .unwrap()
             .unwrap();
@@ -357,7 +373,7 @@ async fn a_slot_that_lost_its_log_is_replaced_by_the_next_pin() {
         .await
         .unwrap();
     assert!(second.made_slot && second.at > first.at);
-    let state = slot::inspect(&client, &options.slot())
+    let state = replication_slot::inspect(&client, &options.slot())
         .await
         .unwrap()
         .unwrap();
@@ -474,8 +490,10 @@ async fn printed_statements_create_what_driftless_may_not() {
     take_position(&endpoint, &weak, &tables, false)
         .await
         .unwrap();
-    let slot_statement = slot::statement(&f.options.slot());
-    slot::drop(&client, &f.options.slot()).await.unwrap();
+    let slot_statement = replication_slot::statement(&f.options.slot());
+    replication_slot::drop(&client, &f.options.slot())
+        .await
+        .unwrap();
     f.psql(&slot_statement);
     assert!(
         !take_position(&f.endpoint, &unmanaged, &tables, false)
@@ -513,12 +531,12 @@ async fn after_a_failover_only_positions_before_the_fork_are_valid() {
         "insert into a select g, 'x' from generate_series(1, 1000) g; checkpoint",
     );
     let mut conn = f.endpoint.replication().await.unwrap();
-    let identity = head::identify(&mut conn).await.unwrap();
+    let identity = wal_head::identify(&mut conn).await.unwrap();
     assert_eq!(
         (identity.timeline, &identity.system),
         (2, &before.identity.system)
     );
-    let ancestors = head::ancestors(&mut conn, 2).await.unwrap();
+    let ancestors = wal_head::ancestors(&mut conn, 2).await.unwrap();
     assert_eq!((ancestors.len(), ancestors[0].timeline), (1, 1));
     let fork = ancestors[0].at;
     assert!(before.at <= fork);

@@ -4,7 +4,7 @@ use driftless_core::model::{CheckFinding, DataLayout, FindingSeverity};
 use driftless_core::source::Source;
 use driftless_postgres::PostgresOptions;
 use driftless_postgres::PostgresSource;
-use driftless_postgres::check;
+use driftless_postgres::preflight_checks;
 use driftless_testkit::postgres;
 
 use crate::pg_options;
@@ -44,7 +44,7 @@ fn raw(database: &str, user: &str, password: &str) -> PostgresOptions {
 async fn a_correct_source_has_no_errors() {
     let database = postgres::primary().database("check_fine");
     postgres::primary().psql(&database, "create table a (id int primary key)");
-    let findings = check::source(&raw(&database, "postgres", postgres::PASSWORD)).await;
+    let findings = preflight_checks::source(&raw(&database, "postgres", postgres::PASSWORD)).await;
     assert!(errors(&findings).is_empty(), "{findings:?}");
     assert!(
         has(
@@ -72,7 +72,7 @@ async fn a_missing_publication_is_a_warning_once_a_stream_exists() {
     let options = raw(&database, "postgres", postgres::PASSWORD);
     let source = PostgresSource::new(&options).unwrap();
     source.snapshot_position().await.unwrap();
-    let findings = check::source(&options).await;
+    let findings = preflight_checks::source(&options).await;
     assert!(
         has(
             &findings,
@@ -85,7 +85,7 @@ async fn a_missing_publication_is_a_warning_once_a_stream_exists() {
         &database,
         &format!("drop publication {}", options.publication()),
     );
-    let findings = check::source(&options).await;
+    let findings = preflight_checks::source(&options).await;
     assert!(
         has(
             &findings,
@@ -119,7 +119,7 @@ async fn check_refuses_a_slot_of_another_database_as_run_does() {
     );
     let belongs = format!("it belongs to database \"{other}\"");
     assert!(has(
-        &check::source(&options).await,
+        &preflight_checks::source(&options).await,
         FindingSeverity::Error,
         &belongs
     ));
@@ -155,7 +155,7 @@ async fn every_missing_permission_is_found_and_its_statement_repairs_it() {
     );
     let options = raw(&database, &role, "planted-check");
     assert!(has(
-        &check::source(&options).await,
+        &preflight_checks::source(&options).await,
         FindingSeverity::Warning,
         "sequence \"public\".\"a_id_seq\": the role may not"
     ));
@@ -166,7 +166,7 @@ async fn every_missing_permission_is_found_and_its_statement_repairs_it() {
     ] {
         assert!(
             has(
-                &check::source(&options).await,
+                &preflight_checks::source(&options).await,
                 FindingSeverity::Error,
                 words
             ),
@@ -174,7 +174,7 @@ async fn every_missing_permission_is_found_and_its_statement_repairs_it() {
         );
     }
     for _ in 0..5 {
-        let findings = check::source(&options).await;
+        let findings = preflight_checks::source(&options).await;
         for finding in errors(&findings) {
             let fix = finding.advice.clone();
             if fix.starts_with("change the table") {
@@ -184,7 +184,7 @@ async fn every_missing_permission_is_found_and_its_statement_repairs_it() {
             }
         }
     }
-    let findings = check::source(&options).await;
+    let findings = preflight_checks::source(&options).await;
     assert!(errors(&findings).is_empty(), "{findings:?}");
     let sequence = findings
         .iter()
@@ -192,7 +192,7 @@ async fn every_missing_permission_is_found_and_its_statement_repairs_it() {
         .unwrap();
     server.psql(&database, &sequence.advice.clone());
     assert!(!has(
-        &check::source(&options).await,
+        &preflight_checks::source(&options).await,
         FindingSeverity::Warning,
         "sequence"
     ));
@@ -224,7 +224,7 @@ async fn missing_write_permissions_at_the_destination_are_found() {
         is_audit: true,
         ..raw(&database, &role, "planted-check")
     };
-    let findings = check::destination(&options).await;
+    let findings = preflight_checks::destination(&options).await;
     assert!(
         has(&findings, FindingSeverity::Error, "schema driftless"),
         "{findings:?}"
@@ -271,7 +271,7 @@ async fn missing_write_permissions_at_the_destination_are_found() {
             }
         }
     }
-    let findings = check::destination(&options).await;
+    let findings = preflight_checks::destination(&options).await;
     assert!(errors(&findings).is_empty(), "{findings:?}");
     assert!(
         version < 150_000
@@ -282,7 +282,8 @@ async fn missing_write_permissions_at_the_destination_are_found() {
             ),
         "{findings:?}"
     );
-    let findings = check::destination(&raw(&database, "postgres", postgres::PASSWORD)).await;
+    let findings =
+        preflight_checks::destination(&raw(&database, "postgres", postgres::PASSWORD)).await;
     assert!(
         errors(&findings).is_empty() && !has(&findings, FindingSeverity::Warning, "triggers"),
         "{findings:?}"
@@ -293,7 +294,8 @@ async fn missing_write_permissions_at_the_destination_are_found() {
          create trigger audit before insert on a for each row execute function f(); alter table a enable always trigger audit; \
          create rule log as on delete to a do also notify a; alter table a enable replica rule log",
     );
-    let findings = check::destination(&raw(&database, "postgres", postgres::PASSWORD)).await;
+    let findings =
+        preflight_checks::destination(&raw(&database, "postgres", postgres::PASSWORD)).await;
     let acting: Vec<&CheckFinding> = findings
         .iter()
         .filter(|finding| finding.what.contains("may change them"))
@@ -302,7 +304,8 @@ async fn missing_write_permissions_at_the_destination_are_found() {
     for finding in acting {
         server.psql(&database, finding.advice.split_once(';').unwrap().0);
     }
-    let findings = check::destination(&raw(&database, "postgres", postgres::PASSWORD)).await;
+    let findings =
+        preflight_checks::destination(&raw(&database, "postgres", postgres::PASSWORD)).await;
     assert!(
         has(
             &findings,
@@ -335,7 +338,7 @@ async fn a_server_log_that_would_show_rows_is_found() {
         is_audit: true,
         ..raw(&database, &role, "planted-check")
     };
-    let findings = check::destination(&options).await;
+    let findings = preflight_checks::destination(&options).await;
     assert!(
         has(
             &findings,
@@ -350,7 +353,7 @@ async fn a_server_log_that_would_show_rows_is_found() {
         ..options.clone()
     };
     assert!(has(
-        &check::destination(&teleport).await,
+        &preflight_checks::destination(&teleport).await,
         FindingSeverity::Warning,
         "driftless writes items by COPY"
     ));
@@ -359,7 +362,7 @@ async fn a_server_log_that_would_show_rows_is_found() {
         .find(|finding| finding.what.contains("all replicated rows"))
         .unwrap();
     server.psql(&database, &found.advice);
-    let findings = check::destination(&options).await;
+    let findings = preflight_checks::destination(&options).await;
     assert!(
         has(&findings, FindingSeverity::Note, "shows no parameters"),
         "{findings:?}"
@@ -377,8 +380,8 @@ async fn an_unreachable_server_is_a_single_error() {
         "host=127.0.0.1 port=1 user=u password=planted-1 dbname=d connect_timeout=2",
     );
     for findings in [
-        check::source(&options).await,
-        check::destination(&options).await,
+        preflight_checks::source(&options).await,
+        preflight_checks::destination(&options).await,
     ] {
         assert_eq!(errors(&findings).len(), 1, "{findings:?}");
         assert!(
@@ -387,7 +390,7 @@ async fn an_unreachable_server_is_a_single_error() {
         );
     }
     let broken = pg_options("s", "host=h pasword=planted-2");
-    let findings = check::source(&broken).await;
+    let findings = preflight_checks::source(&broken).await;
     assert!(
         has(&findings, FindingSeverity::Error, "`pasword`"),
         "{findings:?}"

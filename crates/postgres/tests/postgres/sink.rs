@@ -13,10 +13,10 @@ use driftless_core::model::{
 use driftless_core::sink::{Sink, SinkWriter};
 use driftless_core::store::RowStore;
 use driftless_postgres::catalog::{self, CatalogReadPurpose};
-use driftless_postgres::check;
+use driftless_postgres::preflight_checks;
 use driftless_postgres::sink::PostgresSink;
 use driftless_postgres::store::PostgresStore;
-use driftless_postgres::table_shape::{ColumnDefinition, TableConstraint, TableDefinition};
+use driftless_postgres::table_definition::{ColumnDefinition, TableConstraint, TableDefinition};
 use driftless_postgres::{PostgresConnector, PostgresOptions, PostgresSource, kv_row};
 use driftless_testkit::postgres::{self, PostgresServer};
 use driftless_testkit::until::{PATIENCE, until};
@@ -866,7 +866,7 @@ async fn a_second_role_can_take_over_after_the_statements_of_check() {
         .unwrap();
     let (second, options) = sink_of(server, &database, &format!("{database}_two"), false);
     let errors = async || {
-        let mut found = check::destination(&options).await;
+        let mut found = preflight_checks::destination(&options).await;
         found.retain(|finding| {
             finding.level == FindingSeverity::Error && !finding.what.contains("log_")
         });

@@ -10,10 +10,10 @@ use driftless_core::model::{ChangeBatch, ChangeOp, PartitionId, Position, Positi
 use driftless_core::sink::Sink as _;
 use driftless_core::store::{RowStore, ScanRange};
 use driftless_postgres::catalog::{self, CatalogReadPurpose, ReplicatedTableScope, TablePattern};
-use driftless_postgres::raw::sequences::lookup::find_sequences;
+use driftless_postgres::raw::sequences::sequence_lookup::find_sequences;
 use driftless_postgres::store::PostgresStore;
-use driftless_postgres::table_shape::{ReplicaIdentity, TableDefinition};
-use driftless_postgres::{PostgresConnector, PostgresSink, body, kv_row};
+use driftless_postgres::table_definition::{ReplicaIdentity, TableDefinition};
+use driftless_postgres::{PostgresConnector, PostgresSink, kv_row, row_body};
 use driftless_testkit::postgres::{self, PostgresServer};
 use tokio_postgres::Client;
 
@@ -1295,12 +1295,12 @@ async fn a_raw_sink_is_read_with_the_sources_keys_and_formats() {
     let like = TableDefinition::of(&held.tables().await.unwrap()[0]).unwrap();
     for row in found.rows() {
         let original = &originals[&("public.t".to_owned(), row.key.to_vec())];
-        assert!(body::same((&shape, original), (&like, row.body)).unwrap());
+        assert!(row_body::same((&shape, original), (&like, row.body)).unwrap());
     }
     sink.psql(&to, "update t set v = '{y}' where id = 2");
     let changed = all(&held, 1, 100).await;
     let differ = |(key, body): (&_, &Vec<u8>)| {
-        !body::same((&shape, &originals[key]), (&like, body)).unwrap()
+        !row_body::same((&shape, &originals[key]), (&like, body)).unwrap()
     };
     assert_eq!(
         changed

@@ -11,8 +11,8 @@ use driftless_core::model::{
 use driftless_core::source::{ChangeStream, Source};
 use driftless_postgres::PostgresOptions;
 use driftless_postgres::PostgresSource;
-use driftless_postgres::body::{self, ColumnValue, ColumnValueIter};
-use driftless_postgres::table_shape::TableDefinition;
+use driftless_postgres::row_body::{self, ColumnValue, ColumnValueIter};
+use driftless_postgres::table_definition::TableDefinition;
 use driftless_testkit::postgres::{self, PostgresServer};
 use driftless_testkit::until::PATIENCE;
 
@@ -230,7 +230,7 @@ fn key(row: &RowChange<'_>, key: &[u8]) -> String {
         (bytes, 23) => i32::from_be_bytes(bytes.try_into().unwrap()).to_string(),
         (bytes, _) => String::from_utf8(bytes.to_vec()).unwrap(),
     };
-    body::key_columns(&shape, key)
+    row_body::key_columns(&shape, key)
         .zip(&shape.key)
         .map(column)
         .collect::<Vec<_>>()

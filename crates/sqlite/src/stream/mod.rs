@@ -1,4 +1,4 @@
 //! Follows the log of a SQLite backend, table `events`.
 
-pub(crate) mod follow;
-pub(crate) mod tail;
+pub(crate) mod change_stream;
+pub(crate) mod stream_follower;

@@ -55,7 +55,7 @@ impl DeliveredChanges {
             self.changes += 1;
             self.rows.insert(
                 key,
-                (row.op == ChangeOp::Put).then(|| body::to_item(row.body).unwrap().value),
+                (row.op == ChangeOp::Put).then(|| row_body::to_item(row.body).unwrap().value),
             );
         }
         if batch.upto() != batch.base() {

@@ -17,7 +17,7 @@ use driftless_core::model::{
 use driftless_core::sink::Sink;
 use driftless_core::store::{RowStore, ScanRange};
 use driftless_sqlite::{
-    JournalMode, SqliteOptions, SqlitePipelineSide, SqliteSink, SqliteSource, SqliteStore, body,
+    JournalMode, SqliteOptions, SqlitePipelineSide, SqliteSink, SqliteSource, SqliteStore, row_body,
 };
 use driftless_testkit::sqlite::{SqliteLockHolder, leave_hot_journal};
 use driftless_testkit::timing::timing;
@@ -223,7 +223,7 @@ fn changes(all: &[(ChangeOp, &str, &[u8])]) -> ChangeSelection {
                 expires: None,
                 revision: b"r".to_vec(),
             };
-            body::from_item(&item, 7, &mut bytes).unwrap();
+            row_body::from_item(&item, 7, &mut bytes).unwrap();
         }
         batch.push(*op, false, table, key.as_bytes(), &bytes, 7);
     }
@@ -271,9 +271,9 @@ fn every_test_vector_is_read_at_any_page_size() {
                 assert_eq!(found.len(), expected.len());
                 for ((key, body), (wanted_key, wanted)) in found.iter().zip(&expected) {
                     assert_eq!(key, wanted_key);
-                    assert_eq!(&body::to_item(body).unwrap(), wanted, "{key}");
+                    assert_eq!(&row_body::to_item(body).unwrap(), wanted, "{key}");
                     assert_eq!(
-                        body::SqliteRowBody::decode(body).unwrap().modified_at(),
+                        row_body::SqliteRowBody::decode(body).unwrap().modified_at(),
                         1_775_044_800_000_000
                     );
                 }
@@ -932,7 +932,7 @@ mod write_ahead_logs_keep_the_contracts {
 #[test]
 fn check_reports_problems_of_sources_and_sinks() {
     use driftless_core::model::{CheckFinding, FindingSeverity};
-    use driftless_sqlite::check;
+    use driftless_sqlite::preflight_checks;
     let levels = |found: Vec<CheckFinding>| {
         found
             .into_iter()
@@ -940,7 +940,7 @@ fn check_reports_problems_of_sources_and_sinks() {
             .collect::<Vec<_>>()
     };
     let backend = SqliteFixture::teleport("delete");
-    assert_eq!(levels(check::source(&backend.options())), []);
+    assert_eq!(levels(preflight_checks::source(&backend.options())), []);
     let now = std::time::SystemTime::now()
         .duration_since(std::time::UNIX_EPOCH)
         .unwrap()
@@ -948,7 +948,7 @@ fn check_reports_problems_of_sources_and_sinks() {
     backend.sql(&format!(
         "insert into kv values ('/k', {now}, null, x'', 'r')"
     ));
-    let found = check::source(&backend.options()).remove(0);
+    let found = preflight_checks::source(&backend.options()).remove(0);
     assert_eq!(found.level, FindingSeverity::Warning);
     assert!(
         found.what.contains("events_off") && found.advice.contains("events_off: true"),
@@ -959,32 +959,32 @@ fn check_reports_problems_of_sources_and_sinks() {
         "with recursive n (i) as (select 1 union all select i + 1 from n where i < 100) \
          insert into kv select '/old/' || i, 1, null, x'', 'r' from n",
     );
-    assert_eq!(levels(check::source(&backend.options())), []);
+    assert_eq!(levels(preflight_checks::source(&backend.options())), []);
     backend.sql(&teleport_writes(&[(b"/k".to_vec(), Some(b"v".to_vec()))]));
-    assert_eq!(levels(check::source(&backend.options())), []);
+    assert_eq!(levels(preflight_checks::source(&backend.options())), []);
     let off = SqliteOptions {
         events_off: true,
         ..backend.options()
     };
-    assert!(check::source(&off)[0].what.contains("not empty"));
+    assert!(preflight_checks::source(&off)[0].what.contains("not empty"));
     backend.sql("drop table events");
     assert!(
-        check::source(&backend.options())[0]
+        preflight_checks::source(&backend.options())[0]
             .what
             .contains("no table events")
     );
     assert!(
-        check::source(&SqliteOptions::new("/nowhere/at/all"))[0]
+        preflight_checks::source(&SqliteOptions::new("/nowhere/at/all"))[0]
             .what
             .contains("no such file")
     );
 
     let sink = SqliteFixture::missing();
-    assert_eq!(levels(check::sink(&sink.options())), []);
+    assert_eq!(levels(preflight_checks::sink(&sink.options())), []);
     assert!(!sink.dir.exists());
     runtime()
         .block_on(async { drop(sink.sink().claim(&claim_of("s", 0, 1, None)).await.unwrap()) });
-    assert_eq!(levels(check::sink(&sink.options())), []);
+    assert_eq!(levels(preflight_checks::sink(&sink.options())), []);
     let other = claim_of("t", 0, 1, None);
     let sqlite = sink.sink();
     let refused = runtime()
@@ -999,7 +999,7 @@ fn check_reports_problems_of_sources_and_sinks() {
         journal: Some(JournalMode::Off),
         ..sink.options()
     };
-    let found = levels(check::sink(&risky));
+    let found = levels(preflight_checks::sink(&risky));
     assert_eq!(
         found.iter().map(|(level, _)| *level).collect::<Vec<_>>(),
         [FindingSeverity::Warning, FindingSeverity::Error]
@@ -1010,7 +1010,7 @@ fn check_reports_problems_of_sources_and_sinks() {
         .status()
         .unwrap();
     assert!(
-        check::sink(&sink.options())[0]
+        preflight_checks::sink(&sink.options())[0]
             .advice
             .starts_with("chmod 0600")
     );

@@ -3,16 +3,16 @@
 //! Both backends treat the events as a raw table. If source and destination have the same backend, driftless copies the
 //! rows unchanged. Between two backends, keys and bodies differ. The engine learns nothing about events:
 //!
-//! - [`source`] converts each row to the destination's encoding, under a key that holds the keys of both sides. It also
+//! - [`source_transform`] converts each row to the destination's encoding, under a key that holds the keys of both sides. It also
 //!   announces uploaded recordings.
-//! - [`sink`] looks up rows by the destination's part of each key.
-//! - [`conversion`] converts a row, or leaves it out. Pure.
-//! - [`retention`] says until when no pipeline may change or remove an event. Pure.
+//! - [`sink_transform`] looks up rows by the destination's part of each key.
+//! - [`event_conversion`] converts a row, or leaves it out. Pure.
+//! - [`audit_retention`] says until when no pipeline may change or remove an event. Pure.
 //!
 //! Invariant: a comparison never removes an event that only the destination has. After a failover, the old store may
 //! hold the only copy of its last events.
 
-pub mod conversion;
-pub mod retention;
-pub mod sink;
-pub mod source;
+pub mod audit_retention;
+pub mod event_conversion;
+pub mod sink_transform;
+pub mod source_transform;

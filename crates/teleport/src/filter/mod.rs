@@ -16,28 +16,28 @@
 //!
 //! All of this is pure, except [`transforms()`] and [`PseudonymizedKeyStore`].
 
-mod expression;
+mod expression_names;
+pub mod filter_rules;
+mod filter_transforms;
 pub mod item_classes;
 mod json_edit;
 pub(crate) mod prefix_map;
+mod prefix_rename;
 mod pseudonymized_source;
 pub mod pseudonyms;
 mod range_merge;
-mod rename;
 mod row_filter;
-pub mod rules;
-mod transforms;
 pub mod unmatched_fields;
 
 use driftless_core::error::{Error, Result};
+use filter_rules::{FilterProfile, FilterRules, NEVER, ValueSubstitution};
+pub use filter_transforms::transforms;
 use item_classes::ItemClass;
 use json_edit::NotJson;
 use prefix_map::PrefixMap;
+use prefix_rename::PrefixRenamer;
 pub use pseudonymized_source::PseudonymizedKeyStore;
 use pseudonyms::Pseudonymizer;
-use rename::PrefixRenamer;
-use rules::{FilterProfile, FilterRules, NEVER, ValueSubstitution};
-pub use transforms::transforms;
 
 use crate::vital_items::is_vital;
 

@@ -15,7 +15,7 @@ use aws_lc_rs::hmac;
 use serde_json::Value;
 
 use super::ExclusionReason;
-use super::expression::{replace_in_regex, replace_literals, splits_a_word};
+use super::expression_names::{replace_in_regex, replace_literals, splits_a_word};
 use crate::catalog::{KINDS, PersonalNames};
 
 /// LIMIT: a shorter key could be guessed.

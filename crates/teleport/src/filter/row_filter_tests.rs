@@ -6,8 +6,10 @@ use std::borrow::Cow;
 use driftless_core::error::ErrorKind;
 use driftless_core::model::{ChangeBatch, PartitionId, Position, PositionDerivation, SourceTable};
 
+use super::super::filter_rules::{
+    FilterProfile, FilterRules, RenameRule, ReplaceRule, ValueSubstitution,
+};
 use super::super::item_classes::ItemClass;
-use super::super::rules::{FilterProfile, FilterRules, RenameRule, ReplaceRule, ValueSubstitution};
 use super::*;
 
 /// A body is `<key>|<expires: y, n, ?>|<value, or ? for a hole>`.

@@ -3,7 +3,7 @@
 
 use FilterDecision::{Leave, Take, TakeUnlessItExpires};
 
-use super::rules::{FilterRules, RenameRule, ReplaceRule, ValueSubstitution};
+use super::filter_rules::{FilterRules, RenameRule, ReplaceRule, ValueSubstitution};
 use super::*;
 
 fn filter(rules: FilterRules) -> ItemFilter {

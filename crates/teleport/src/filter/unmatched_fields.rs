@@ -5,8 +5,8 @@
 use driftless_core::convert::ItemBodyEditor;
 use driftless_core::model::{ChangeOp, RowChange};
 
+use super::filter_rules::{FilterRules, ValueSubstitution};
 use super::json_edit;
-use super::rules::{FilterRules, ValueSubstitution};
 
 /// The rules whose field has not been found yet.
 pub struct UnmatchedReplaceRules(Vec<UnmatchedReplaceRule>);

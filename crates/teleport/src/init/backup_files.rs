@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use serde_json::Value;
 
-use crate::init::uri::decode;
+use crate::init::store_uri::decode;
 
 /// What `init` must know to write the key `backup`.
 pub struct InitBackupOptions<'a> {

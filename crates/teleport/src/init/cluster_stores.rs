@@ -3,12 +3,12 @@
 use std::path::Path;
 
 use driftless_core::error::{Error, Result};
-use driftless_core::yaml::tree::{self, shown};
+use driftless_core::yaml::yaml_tree::{self, shown};
 
-use crate::init::ordered_settings::OrderedYamlMap;
+use crate::init::ordered_yaml_map::OrderedYamlMap;
 use crate::init::store_description::{ClusterDataKind, StoreDescription};
-use crate::init::uri::StoreUri;
-use crate::init::{ClusterFileFormat, helm};
+use crate::init::store_uri::StoreUri;
+use crate::init::{ClusterFileFormat, helm_values};
 
 /// The stores of a cluster.
 pub(crate) struct ClusterStores {
@@ -38,9 +38,9 @@ pub(crate) struct TeleportChartValues {
 impl ClusterStores {
     /// Reads a `teleport.yaml` or Helm values. If `format` is given, the text must have that format.
     pub(crate) fn parse(file: &str, text: &str, format: Option<ClusterFileFormat>) -> Result<Self> {
-        let top = OrderedYamlMap::of(&tree::parse(file, without_empty_end(text))?.value)
+        let top = OrderedYamlMap::of(&yaml_tree::parse(file, without_empty_end(text))?.value)
             .unwrap_or_default();
-        let (values, wrapper) = helm::values(&top).unzip();
+        let (values, wrapper) = helm_values::values(&top).unzip();
         let is_values = values.is_some();
         let is_config = !is_values && (top.has("teleport") || top.has("auth_service"));
         let cluster = match format {
@@ -51,7 +51,7 @@ impl ClusterStores {
                     values: values.json(),
                     wrapper: wrapper.flatten().map(str::to_owned),
                 });
-                helm::config(&values).and_then(|config| {
+                helm_values::config(&values).and_then(|config| {
                     Ok(Self {
                         chart,
                         ..Self::read(&config)?

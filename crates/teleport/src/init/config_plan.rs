@@ -7,7 +7,7 @@ use driftless_core::model::EventRetention;
 
 use super::store_description::ACTIVE_ACTIVE;
 use crate::init::cluster_stores::ClusterStores;
-use crate::init::ordered_settings::OrderedYamlMap;
+use crate::init::ordered_yaml_map::OrderedYamlMap;
 use crate::init::store_description::{ClusterDataKind, NEW_TABLE, RETENTION, StoreDescription};
 use crate::init::{InitRequest, other_region};
 

@@ -7,11 +7,11 @@ use std::path::{Path, PathBuf};
 
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{DatasetKind, is_loopback};
-use driftless_core::yaml::tree::{YamlNode, YamlValue};
-use driftless_core::yaml::write::{is_unprintable, line};
+use driftless_core::yaml::yaml_tree::{YamlNode, YamlValue};
+use driftless_core::yaml::yaml_writer::{is_unprintable, line};
 
 use crate::init::config_plan::{BackupOnlyPipeline, ConfigPlan, PlannedPipeline};
-use crate::init::ordered_settings::OrderedYamlMap;
+use crate::init::ordered_yaml_map::OrderedYamlMap;
 use crate::init::store_description::{ClusterDataKind, NEW_TABLE, RETENTION, StoreDescription};
 use crate::init::{InitBackupOptions, InitOutput, InitRequest};
 

@@ -7,17 +7,17 @@ mod backup_files;
 pub(crate) mod cluster_stores;
 mod config_plan;
 mod config_text;
-mod gitops;
-mod helm;
-pub(crate) mod ordered_settings;
+mod gitops_values;
+mod helm_values;
+pub(crate) mod ordered_yaml_map;
 mod other_region;
 mod restored_config;
-mod standby_file;
+mod standby_config;
 pub(crate) mod store_description;
+pub(crate) mod store_uri;
 #[cfg(test)]
 mod tests;
-pub(crate) mod uri;
-mod uri_side;
+mod uri_endpoint;
 
 use std::path::{Path, PathBuf};
 
@@ -30,7 +30,7 @@ pub use self::backup_files::InitBackupOptions;
 pub use self::config_text::{default_log_of, side_of};
 pub use self::restored_config::{BackedUpTeleportConfig, RestoredStores, below};
 pub use self::store_description::{ACTIVE_ACTIVE, NEW_TABLE};
-pub use self::uri_side::UriEndpoint;
+pub use self::uri_endpoint::UriEndpoint;
 
 /// The format of a file that describes a cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -132,7 +132,7 @@ pub fn configuration(
             "{}-standby.yaml",
             output.file_stem().unwrap_or_default().display()
         );
-        let (text, notes) = standby_file::write(
+        let (text, notes) = standby_config::write(
             &file.display().to_string(),
             &text,
             &cluster,
@@ -171,7 +171,7 @@ fn read(file: &Path, format: Option<ClusterFileFormat>) -> Result<(ClusterStores
     let shown = file.display().to_string();
     let text =
         read_text(file).map_err(|why| Error::config(format!("cannot read {shown}: {why}")))?;
-    let text = gitops::values(&shown, &text)?.unwrap_or(text);
+    let text = gitops_values::values(&shown, &text)?.unwrap_or(text);
     Ok((ClusterStores::parse(&shown, &text, format)?, text))
 }
 

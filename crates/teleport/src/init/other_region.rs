@@ -3,7 +3,7 @@
 //! Settings that work only in the old region are left out, each with a note.
 
 use crate::init::store_description::StoreDescription;
-use crate::init::uri::StoreUri;
+use crate::init::store_uri::StoreUri;
 
 /// LIMIT: characters in the name of an S3 bucket, set by AWS.
 const MAX_BUCKET: usize = 63;

@@ -4,16 +4,16 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use driftless_core::error::Result;
-use driftless_core::yaml::edit;
+use driftless_core::yaml::yaml_editing;
 use serde_json::{Value, json};
 
 use super::backup_files::{candidates, paths_in};
 use super::cluster_stores::ClusterStores;
 use super::config_plan::{ConfigPlan, PlannedPipeline, from_option};
-use super::ordered_settings::OrderedYamlMap;
+use super::ordered_yaml_map::OrderedYamlMap;
 use super::store_description::ClusterDataKind;
-use super::uri::{StoreUri, decode};
-use super::{ClusterFileFormat, standby_file};
+use super::store_uri::{StoreUri, decode};
+use super::{ClusterFileFormat, standby_config};
 
 const FILE: &str = "teleport.yaml";
 
@@ -81,7 +81,7 @@ impl BackedUpTeleportConfig {
         let mut text = self.text.clone();
         if to.root != Path::new("/") {
             text = move_paths(text, &mut Vec::new(), &self.cluster.config, to)?;
-            text = edit::set(
+            text = yaml_editing::set(
                 FILE,
                 &text,
                 &["teleport", "data_dir"],
@@ -99,10 +99,11 @@ impl BackedUpTeleportConfig {
             dst: from_option(ClusterDataKind::State, to.state, &OrderedYamlMap::default())?,
             notes: Vec::new(),
         });
-        (text, _) = standby_file::write(FILE, &text, &cluster, &plan, None)?;
+        (text, _) = standby_config::write(FILE, &text, &cluster, &plan, None)?;
 
         let mut set = |key, value: Value| {
-            edit::set(FILE, &text, &["teleport", "storage", key], &value).map(|new| text = new)
+            yaml_editing::set(FILE, &text, &["teleport", "storage", key], &value)
+                .map(|new| text = new)
         };
         if !to.audit.is_empty() {
             set("audit_events_uri", json!(to.audit))?;
@@ -139,7 +140,7 @@ fn move_paths<'v>(
     to: &RestoredStores<'_>,
 ) -> Result<String> {
     let Value::Object(fields) = value else {
-        return edit::set(FILE, &text, keys, &moved(value, to));
+        return yaml_editing::set(FILE, &text, keys, &moved(value, to));
     };
 
     for (key, value) in fields

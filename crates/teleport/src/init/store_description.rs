@@ -5,8 +5,8 @@ use std::fmt;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::EventRetention;
 
-use crate::init::ordered_settings::OrderedYamlMap;
-use crate::init::uri::{StoreUri, decode};
+use crate::init::ordered_yaml_map::OrderedYamlMap;
+use crate::init::store_uri::{StoreUri, decode};
 
 /// The keys of `storage:` that say how to create a DynamoDB table.
 pub const NEW_TABLE: &[&str] = &[

@@ -1,10 +1,10 @@
 //! Tests of the whole way from a cluster's file to the text of its configuration.
 
 use driftless_core::yaml::ProcessEnvironment;
-use driftless_core::yaml::tree::{self, YamlValue};
 use driftless_core::yaml::variable_expansion::expand;
-use driftless_core::yaml::write::map;
-use ordered_settings::OrderedYamlMap;
+use driftless_core::yaml::yaml_tree::{self, YamlValue};
+use driftless_core::yaml::yaml_writer::map;
+use ordered_yaml_map::OrderedYamlMap;
 
 use super::*;
 
@@ -67,7 +67,8 @@ fn try_init(cluster: &str, to: &str, options: &[(&str, &str)]) -> Result<InitOut
 
 /// Returns each pipeline of a configuration as a map.
 fn pipelines(written: &InitOutput) -> Vec<YamlValue> {
-    let top = OrderedYamlMap::of(&tree::parse("output", &written.text).unwrap().value).unwrap();
+    let top =
+        OrderedYamlMap::of(&yaml_tree::parse("output", &written.text).unwrap().value).unwrap();
     assert_eq!(
         top.iter().map(|(key, _)| key).collect::<Vec<_>>(),
         ["state_dir", "pipelines"]
@@ -379,7 +380,7 @@ fn events_that_never_expire_do_not_expire_in_the_copy() {
 #[test]
 fn hostile_values_stay_values() {
     let hostile = r#""${file:/etc/shadow} $${A} \"\n    force: true\r\u0085\u2028\u007f\\ # '""#;
-    let YamlValue::Text(original) = tree::parse("", hostile).unwrap().value else {
+    let YamlValue::Text(original) = yaml_tree::parse("", hostile).unwrap().value else {
         panic!("not text")
     };
     let cluster = storage(&format!(

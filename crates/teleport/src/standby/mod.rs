@@ -13,14 +13,14 @@ use crate::cluster_summary::{ClusterSettings, ClusterSummary};
 use crate::init::cluster_stores::ClusterStores;
 use crate::init::store_description::StoreDescription;
 
-mod drill;
-mod iam;
-mod keys;
-mod settings;
-mod storage;
+mod drill_config;
+mod iam_policy;
+mod settings_check;
+mod signing_key_check;
+mod storage_check;
 
-pub use self::drill::DrillAuthServer;
-pub use self::storage::with_audit_settings;
+pub use self::drill_config::DrillAuthServer;
+pub use self::storage_check::with_audit_settings;
 
 /// The auth servers that start after a promotion. Everything is optional.
 #[derive(Clone, Default)]
@@ -147,7 +147,7 @@ impl StandbyReadinessReview<'_> {
             .collect();
         if let Some(file) = &self.standby.cluster {
             all.extend(self.storage(file));
-            all.extend(storage::refused_by_teleport(file));
+            all.extend(storage_check::refused_by_teleport(file));
             all.extend(self.replaced_settings(file));
         }
         all

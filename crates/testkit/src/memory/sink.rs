@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use driftless_core::error::{Error, ErrorKind, Result};
-use driftless_core::ledger::{CommitSequenceState, LaneTakeover, refuse_if_claimed};
+use driftless_core::lane_ownership::{CommitSequenceState, LaneTakeover, refuse_if_claimed};
 use driftless_core::model::{
     ChangeOp, ChangeSelection, Checkpoint, LaneClaim, LaneRecord, PipelineId, PipelineRecord,
     SourceTable,

@@ -16,7 +16,7 @@ use driftless_core::model::{
 };
 use driftless_core::sink::{CommitLimits, Sink, SinkWriter};
 use driftless_core::source::BoxedFuture;
-use driftless_core::timing::{VARIABLE, wall_clock};
+use driftless_core::timing_settings::{VARIABLE, wall_clock};
 use driftless_core::yaml::ExpansionEnvironment;
 use driftless_testkit::conformance::{
     ConformanceRig, RowKind, SourceWrite, pipeline, pipeline_options,

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use driftless_core::model::{ChangeOp, DetectedDamage, Position};
-use driftless_engine::brake::{DamageBrake, DamageBrakeRules, DeletionThreshold};
+use driftless_engine::damage_brake::{DamageBrake, DamageBrakeRules, DeletionThreshold};
 use driftless_teleport::damage_policy::ClusterDamagePolicy;
 use serde_json::{Value, json};
 

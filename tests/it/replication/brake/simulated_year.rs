@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use driftless_core::model::ChangeOp;
-use driftless_engine::brake::{DamageBrake, DamageBrakeRules, DeletionThreshold};
+use driftless_engine::damage_brake::{DamageBrake, DamageBrakeRules, DeletionThreshold};
 use driftless_teleport::damage_policy::ClusterDamagePolicy;
 use driftless_testkit::random::SplitMix;
 use jiff::Timestamp;

@@ -4,12 +4,12 @@
 //! after a crash, and objects that the source gains later arrive in the same way. An object that differs is never
 //! replaced or removed: [`SchemaSync::differences`] has the statement for the operator.
 
-mod archive;
-pub(crate) mod diff;
-mod inventory;
-mod sequences;
+mod pg_dump_archive;
+mod pg_dump_toc;
+pub(crate) mod schema_diff;
+mod sequence_sync;
+mod table_inventory;
 pub(crate) mod table_scripts;
-mod toc;
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -19,16 +19,16 @@ use driftless_core::model::{CheckFinding, FindingSeverity};
 use parking_lot::Mutex;
 use tokio_postgres::Client;
 
-use self::archive::PgDumpArchive;
-use self::inventory::{SchemaRelations, TableInventory};
-use self::toc::PgDumpTocEntry;
+use self::pg_dump_archive::PgDumpArchive;
+use self::pg_dump_toc::PgDumpTocEntry;
+use self::table_inventory::{SchemaRelations, TableInventory};
 use crate::PostgresConnector;
 use crate::catalog::{self, TablePattern};
-use crate::destination::session::{DestinationSession, get};
+use crate::destination::destination_session::{DestinationSession, get};
 use crate::errors::{join_findings, translate, translate_of_rows};
 use crate::session::TypedQueries as _;
 use crate::sql_name::TableName;
-use crate::table_shape::TableDefinition;
+use crate::table_definition::TableDefinition;
 
 /// The remedy that always remains.
 const MANUAL: &str = "set `schema: manual` in `dst`, and load the schema yourself";
@@ -148,7 +148,11 @@ impl SchemaDumpCache {
         }
         let mut archive = match PgDumpArchive::dump(&self.0, client, &names).await {
             Ok(archive) => archive,
-            Err(error) => return archive::require_version(major).await.and(Err(error)),
+            Err(error) => {
+                return pg_dump_archive::require_version(major)
+                    .await
+                    .and(Err(error));
+            }
         };
         let dependents: BTreeSet<u32> = client
             .values(DEPENDENTS, &[&oids])
@@ -168,12 +172,13 @@ impl SchemaDumpCache {
                 entry.name = table.name.clone();
             }
         }
-        archive.others = toc::select(&mut archive.entries, patterns, |entry| match &*entry.kind {
-            "TABLE" => !tables.contains_key(&entry.oid),
-            // Its server would bring the address of another system.
-            "FOREIGN TABLE" => true,
-            _ => dependents.contains(&entry.oid),
-        });
+        archive.others =
+            pg_dump_toc::select(&mut archive.entries, patterns, |entry| match &*entry.kind {
+                "TABLE" => !tables.contains_key(&entry.oid),
+                // Its server would bring the address of another system.
+                "FOREIGN TABLE" => true,
+                _ => dependents.contains(&entry.oid),
+            });
         Ok((
             Arc::clone(&self.1.lock().insert((state, Arc::new(archive))).1),
             major,
@@ -203,7 +208,7 @@ impl SchemaDumps {
             .map(|entry| (entry.key(), entry))
             .collect();
         let is_replica = !session.refused.contains(&"session_replication_role");
-        let later = toc::with_dependents(&self.source.entries, |entry| {
+        let later = pg_dump_toc::with_dependents(&self.source.entries, |entry| {
             stage != SchemaCopyStage::Live && entry.fires(is_replica)
         });
         let due = self
@@ -225,7 +230,7 @@ fn foreign(archive: &PgDumpArchive, all: &TableInventory) -> BTreeSet<u32> {
         .entries
         .iter()
         .filter(|entry| entry.kind != "TABLE" || is_foreign(entry));
-    toc::with_dependents(entries, |entry| is_all || entry.kind == "TABLE")
+    pg_dump_toc::with_dependents(entries, |entry| is_all || entry.kind == "TABLE")
 }
 
 /// The schema of a pipeline between two databases. Each method takes a session at the destination, and the replicated
@@ -425,7 +430,7 @@ impl SchemaSync {
                 partitions = stale.join(", "),
                 "dropped partitions that the source no longer has"
             );
-            all.sink = inventory::relations(sink).await?;
+            all.sink = table_inventory::relations(sink).await?;
         }
         all.refuse_moved()?;
         if all.missing().is_empty() {
@@ -484,7 +489,10 @@ impl SchemaSync {
             entry.kind == "TABLE"
                 && !all.may_exist(&TableName::new(&entry.schema, &entry.name), stage)
         };
-        skipped.extend(toc::with_dependents(&dumps.source.entries, is_unrecorded));
+        skipped.extend(pg_dump_toc::with_dependents(
+            &dumps.source.entries,
+            is_unrecorded,
+        ));
         let is_due = |entry: &PgDumpTocEntry| match stage {
             // No role may read rows before their policies are there.
             SchemaCopyStage::Tables => {
@@ -509,7 +517,9 @@ impl SchemaSync {
         };
         let pairs = dumps.pairs(session, stage).into_iter();
         let lacking = pairs.filter(|(entry, there)| {
-            there.is_none_or(|there| entry.is_annotation() && !diff::is_alike(entry, there, true))
+            there.is_none_or(|there| {
+                entry.is_annotation() && !schema_diff::is_alike(entry, there, true)
+            })
         });
         let due: Vec<_> = lacking
             .map(|(entry, _)| entry)
@@ -587,7 +597,7 @@ impl SchemaSync {
         {
             let advice = match &*extra.kind {
                 "COMMENT" | "TABLE ATTACH" | "INDEX ATTACH" | "SEQUENCE OWNED BY" => continue,
-                "ACL" => diff::in_place(
+                "ACL" => schema_diff::in_place(
                     &PgDumpTocEntry {
                         sql: String::new(),
                         ..extra.clone()
@@ -617,8 +627,8 @@ impl SchemaSync {
             ));
         }
         let pairs = dumps.pairs(session, stage).into_iter();
-        for (entry, there) in
-            pairs.filter(|(entry, there)| counts_additions || !diff::is_addition(entry, *there))
+        for (entry, there) in pairs
+            .filter(|(entry, there)| counts_additions || !schema_diff::is_addition(entry, *there))
         {
             let Some(there) = there else {
                 found.push(CheckFinding::new(
@@ -631,16 +641,16 @@ impl SchemaSync {
             let name = TableName::new(&entry.schema, &entry.name);
             let shape = all.shapes.get(&name).filter(|_| entry.kind == "TABLE");
             let altered = shape.and_then(|shape| {
-                diff::alterations(
+                schema_diff::alterations(
                     shape,
                     counterparts.iter().find(|one| one.table_name() == name)?,
                 )
             });
-            let is_alike = diff::is_alike(entry, there, dumps.is_same_version);
+            let is_alike = schema_diff::is_alike(entry, there, dumps.is_same_version);
             if is_alike && (dumps.is_same_version || altered.is_none()) {
                 continue;
             }
-            let advice = match altered.or_else(|| diff::in_place(entry, there)) {
+            let advice = match altered.or_else(|| schema_diff::in_place(entry, there)) {
                 Some(statements) => statements,
                 None => format!("{} {}", dumps.sink.removal(there).await?, entry.sql),
             };
@@ -654,7 +664,7 @@ impl SchemaSync {
             .into_iter()
             .chain(last)
             .map(|one| CheckFinding {
-                advice: diff::one_line(&one.advice),
+                advice: schema_diff::one_line(&one.advice),
                 ..one
             })
             .collect())

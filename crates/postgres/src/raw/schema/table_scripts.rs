@@ -10,11 +10,11 @@ use driftless_core::model::CheckFinding;
 use parking_lot::Mutex;
 use tokio_postgres::Client;
 
-use super::toc::{self, PgDumpTocEntry};
-use super::{SchemaDumpCache, archive, inventory};
+use super::pg_dump_toc::{self, PgDumpTocEntry};
+use super::{SchemaDumpCache, pg_dump_archive, table_inventory};
 use crate::sql_name::{TableName, literal, quoted, unless};
-use crate::table_shape::{CreateTableScript, TableDefinition};
-use crate::{PostgresConnector, fingerprint};
+use crate::table_definition::{CreateTableScript, TableDefinition};
+use crate::{PostgresConnector, table_fingerprint};
 
 /// LIMIT: how often a dump is tried. It gives way to each migration.
 const ATTEMPTS: usize = 3;
@@ -91,7 +91,7 @@ impl TableScriptCache {
     }
 
     async fn refresh(&self, client: &Client, shapes: &[TableDefinition]) -> Result<()> {
-        let all = inventory::relations(client).await?;
+        let all = table_inventory::relations(client).await?;
         let exists: BTreeSet<u32> = all.values().map(|one| one.oid).collect();
         self.known.lock().retain(|oid, _| exists.contains(oid));
         let wanted: BTreeSet<u32> = self
@@ -108,9 +108,9 @@ impl TableScriptCache {
                 script: script(&archive.entries, shape.oid),
                 ..shape.clone()
             };
-            let definition = fingerprint::definition(&now);
+            let definition = table_fingerprint::definition(&now);
             let before = self.known.lock().insert(shape.oid, now);
-            if before.as_ref().and_then(fingerprint::definition) != definition {
+            if before.as_ref().and_then(table_fingerprint::definition) != definition {
                 self.redefined.lock().insert(shape.oid);
             }
         }
@@ -121,7 +121,9 @@ impl TableScriptCache {
 /// Returns a warning if `pg_dump` cannot read the server of `client`.
 pub(crate) async fn finding(client: &Client) -> Result<Option<CheckFinding>> {
     let major = crate::catalog::version(client).await? / 10_000;
-    let error = archive::require_version(major.cast_signed()).await.err();
+    let error = pg_dump_archive::require_version(major.cast_signed())
+        .await
+        .err();
     Ok(error.map(|error| CheckFinding::warning(UNRECORDED, error.to_string())))
 }
 
@@ -155,7 +157,7 @@ fn script(all: &[PgDumpTocEntry], oid: u32) -> CreateTableScript {
     }
     let due = all.iter().filter(|entry| chosen.contains(&entry.id));
     let due = due.filter(|entry| !entry.is(&["CHECK CONSTRAINT", "CONSTRAINT", "INDEX"]));
-    let own = toc::with_dependents(due.clone(), |entry| entry.id == table.id);
+    let own = pg_dump_toc::with_dependents(due.clone(), |entry| entry.id == table.id);
     let statements = |is_own| {
         due.clone()
             .filter(|entry| own.contains(&entry.id) == is_own)

@@ -5,9 +5,9 @@
 //! or down, so the destination's body also holds the increment. If the destination lacks a sequence, the sequence's row
 //! has an empty body and counts as correct.
 
-pub(crate) mod follow;
-pub mod lookup;
-pub(crate) mod scan;
+pub mod sequence_lookup;
+pub(crate) mod sequence_replication;
+pub(crate) mod sequence_scan;
 
 use std::sync::Arc;
 

@@ -1,0 +1,113 @@
+//! `clone`: makes one complete copy of each configured pipeline, one after the other, and exits.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use driftless_core::endpoint::SchemaSyncScope;
+use driftless_core::error::{ErrorKind, Result};
+use driftless_core::telemetry::wait_registry::{of_pipeline, waiting};
+use driftless_engine::phase::copy_once;
+use driftless_engine::pipeline::EnginePipeline as Work;
+use tokio_util::sync::CancellationToken;
+
+use crate::config::{Config, PipelineConfig};
+use crate::pipeline::command_reports::CloneReport;
+use crate::pipeline::live_status::LiveStatus;
+use crate::pipeline::open_pipeline::OpenPipeline;
+use crate::pipeline::{brake_hold, ca_pins, compatibility, pipeline_builder, schema_sync};
+use crate::pipeline_ownership;
+
+/// Copies the source once, as it is now. Also works if the source's changes cannot be followed.
+///
+/// # Errors
+/// The error that ended the copy.
+pub(crate) async fn once(
+    mut work: Work,
+    route: &OpenPipeline,
+) -> Result<Option<copy_once::CopyOutcome>> {
+    work.source_store = Arc::clone(&route.source.store);
+    work.sink_store = Arc::clone(&route.sink.store);
+    work.run_once().await
+}
+
+/// Copies one pipeline. Returns `None` if told to stop before the end. The next `clone` then continues this copy.
+///
+/// # Errors
+/// The error that ended the copy, with what an operator must do about it.
+pub(crate) async fn copy(
+    config: &Config,
+    pipeline: &PipelineConfig,
+    status: LiveStatus,
+    stop: CancellationToken,
+) -> Result<Option<CloneReport>> {
+    let mut route = OpenPipeline::open(config, pipeline)?;
+    let begun = Instant::now();
+    let ownership =
+        pipeline_ownership::acquire_or_fail(&route.local, &format!("copy {}", route.id))?;
+    let connect = async {
+        let sides = waiting("the source and the destination to answer", route.connect());
+        of_pipeline(pipeline.name.as_str().into(), sides).await?;
+        if crate::pipeline::progress_probe::inspect(&route)
+            .await?
+            .is_none()
+        {
+            route.local.forget_complete();
+        }
+        route.warn_of_unseen().await;
+        compatibility::warn(&route, Vec::new()).await;
+        Result::Ok(())
+    };
+    tokio::select! {
+        connected = Box::pin(connect) => connected?,
+        () = stop.cancelled() => return Ok(None),
+    }
+    let owner = ownership.owner().clone();
+    let work = pipeline_builder::pipeline(&route, config, owner, status, stop.clone());
+    let overridden = brake_hold::edit(&route, |known| known).await?;
+    let Some(copied) = once(work, &route).await? else {
+        return Ok(None);
+    };
+    let aligned = Box::pin(schema_sync::align(&route, None, SchemaSyncScope::Replica));
+    let Some(differences) = stop.run_until_cancelled(aligned).await else {
+        return Ok(None);
+    };
+    let differences = differences?;
+    differences
+        .iter()
+        .for_each(|finding| schema_sync::log(&route, finding));
+    if let Some(overridden) = overridden {
+        // Another process may own the pipeline by now, and have a hold of its own.
+        brake_hold::edit(&route, |known| {
+            known.filter(|hold| !hold.is_same_trip(&overridden))
+        })
+        .await?;
+    }
+    if config.permissions.replace_copy {
+        ca_pins::forget(&route.local);
+    }
+    if route.is_cluster() {
+        ca_pins::note(&route.local, &*route.whole_sink, &*route.codecs()?[1]).await;
+    }
+    if copied.kept > 0 {
+        tracing::warn!(
+            pipeline = %route.id,
+            kept = copied.kept,
+            "kept items that only the destination has; `prune: true` removes them"
+        );
+    }
+    if let Some(what) = schema_sync::summary(&differences) {
+        let subject = format!("{}: only the rows are copied", route.id);
+        return Err(what.into_error(ErrorKind::Rejected).about(subject));
+    }
+    Ok(Some(CloneReport {
+        name: pipeline.name.clone(),
+        items: copied.items,
+        written: copied.written,
+        removed: copied.removed,
+        bytes: copied.bytes,
+        seconds: begun.elapsed().as_secs_f64(),
+        skipped_expired: copied.skipped_expired,
+        skipped_excluded: copied.skipped_excluded,
+        skipped_unstorable: copied.skipped_unstorable,
+    }))
+}

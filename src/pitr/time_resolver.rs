@@ -1,0 +1,648 @@
+//! Turns a time into the history that has it, for `show`, `history`, `restore`, `replay` and `promote --at` (P15).
+//!
+//! The ancestry of the current timeline chooses the history. That must then prove the time: by a later change, or
+//! because its writer has seen the source's head since. Nothing here contacts a backend.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use driftless_backup::{
+    BackupEntryManifest, DownloadedJournal, RestoreWindow, RestoreWindowTolerance,
+};
+use driftless_core::error::{Error, ErrorKind, Result};
+use driftless_core::model::{BrakeHold, UnixMicros, commit_time};
+use driftless_core::telemetry::wait_registry::waiting;
+use driftless_core::timing_settings::wall_clock;
+use driftless_journal::JournalReader;
+use driftless_journal::pitr::{RecoveryPoint, last_observed_time};
+use driftless_journal::relay::{CapturePause, blocking};
+use driftless_lifecycle::{TimelineName, TimelineSpan, TimelineTree};
+use jiff::Timestamp;
+use tokio::time::timeout;
+
+use crate::backup::{backup_history, writers};
+use crate::config::{AnyPipeline, BackupConfig, Config};
+use crate::pipeline::control_socket::{self, LocalProcessState};
+use crate::pipeline::pipeline_status::PipelineState;
+use crate::pipeline::source_readers::{self, ReadOnlyJournal, usual_delay};
+use crate::pitr::history_writer::seek;
+use crate::pitr::journal_inspection::HistoryBound;
+use crate::recovery::replication_direction::readers_by_timeline;
+use crate::state_dir::{ObservedPeriods, StateDir};
+
+/// Who has chosen a time.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum RecoveryTimeOrigin {
+    /// The operator, who must get the state of that time.
+    Named,
+    /// The brake, which means the place before a change. That is known even if the time of the change is not.
+    BeforeDamage,
+}
+
+/// The journals that this machine has of one source.
+pub(crate) struct JournalHistory<'c> {
+    config: &'c Config,
+    written: AnyPipeline,
+    pub timelines: TimelineTree,
+}
+
+impl<'c> JournalHistory<'c> {
+    /// Follows the `chosen` timeline of a pipeline of the written file, or the newest that this machine has seen.
+    pub(crate) fn open(
+        config: &'c Config,
+        written: &AnyPipeline,
+        chosen: Option<TimelineName>,
+    ) -> Result<Self> {
+        let (known, _): (Vec<_>, Vec<_>) = readers_by_timeline(config, written).into_iter().unzip();
+        Ok(Self {
+            config,
+            written: written.clone(),
+            timelines: TimelineTree::new(&known, chosen)?,
+        })
+    }
+
+    /// Opens the journal that proves `time`; by default, the newest one. Also returns the pipeline that wrote it.
+    pub(crate) async fn at(
+        &self,
+        time: Option<Timestamp>,
+    ) -> Result<(AnyPipeline, ReadOnlyJournal)> {
+        let (reader, log) = self.of_span(&self.timelines.span_at(time)?)?;
+        if let Some(time) = time {
+            Box::pin(prove_in_journal(
+                self.config,
+                &reader,
+                &log,
+                time,
+                RecoveryTimeOrigin::Named,
+            ))
+            .await?;
+        }
+        Ok((reader, log))
+    }
+
+    /// Opens the journal of `span`, however far that reaches.
+    pub(crate) fn of_span(&self, span: &TimelineSpan) -> Result<(AnyPipeline, ReadOnlyJournal)> {
+        let mut readers = readers_by_timeline(self.config, &self.written).into_iter();
+        let Some((_, reader)) = readers.find(|(timeline, _)| Some(timeline.id()) == span.timeline)
+        else {
+            let error = Error::config(
+                "this machine has no journal of that timeline; use the one that ran driftless then",
+            );
+            return Err(offer_backup(error, &self.written));
+        };
+        let log = ReadOnlyJournal::history_of(self.config, &reader)?;
+        Ok((reader, log))
+    }
+}
+
+/// A backup, with the keys that decrypt it.
+pub(crate) struct BackupHistory {
+    pub backup: BackupConfig,
+    pub timelines: TimelineTree,
+    pub head: Option<BackupEntryManifest>,
+    /// How far a capture may be behind without a pause.
+    usual_delay: UnixMicros,
+}
+
+/// The state that a restore takes unless it is given a time.
+pub(crate) struct DefaultRecoveryPoint {
+    pub download: Arc<DownloadedJournal>,
+    /// `None` for the end of the download.
+    pub at: Option<Timestamp>,
+    /// The disaster that follows it.
+    pub hold: Option<BrakeHold>,
+}
+
+impl BackupHistory {
+    /// Follows the `chosen` timeline, or the newest that the backup or this machine has seen.
+    pub(crate) async fn open(
+        config: &Config,
+        backup: BackupConfig,
+        chosen: Option<TimelineName>,
+    ) -> Result<Self> {
+        let repository = backup.open()?;
+        let head = waiting(
+            format!("{} to answer", backup.location),
+            Box::pin(repository.head()),
+        )
+        .await?;
+
+        let claims = head.iter().flat_map(BackupEntryManifest::claims);
+        let mut known: Vec<_> = claims.map(|claim| claim.timeline.clone()).collect();
+        for writer in writers(config, &backup) {
+            let cached = readers_by_timeline(config, &writer).into_iter();
+            known.extend(cached.map(|(timeline, _)| timeline));
+        }
+        Ok(Self {
+            backup,
+            timelines: TimelineTree::new(&known, chosen)?,
+            head,
+            usual_delay: usual_delay(config),
+        })
+    }
+
+    /// Downloads `window` from the timeline on which it begins. Fails unless that proves both of its times.
+    pub(crate) async fn download(
+        &self,
+        window: RestoreWindow,
+        origin: RecoveryTimeOrigin,
+    ) -> Result<Arc<DownloadedJournal>> {
+        let span = self.timelines.span_at(window.since)?;
+        let download = backup_history::download(
+            &self.backup,
+            span.timeline,
+            window,
+            RestoreWindowTolerance::Exact,
+        )
+        .await?;
+
+        let log = ReadOnlyJournal::from(Arc::clone(&download));
+        if let Some(time) = window.until.or(window.since)
+            && let Some(end) = ends_before(&log, log.complete(), time).await?
+        {
+            return Err(end.refusal("on that timeline, the backup", time));
+        }
+        for time in [window.since, window.until].into_iter().flatten() {
+            let pause = CaptureObservationTimes::of_backup(&download, self.usual_delay)
+                .pause_at(time.as_microsecond());
+            refuse_in_pause(&log, pause, time, origin).await?;
+        }
+        Ok(download)
+    }
+
+    /// Returns the last good time that the backup proves before `time`, if that lies in a gap or after its end. If it
+    /// lies before the backup's beginning, returns that.
+    pub(crate) async fn nearest_time(&self, time: Timestamp) -> Result<Option<Timestamp>> {
+        let timeline = self.timelines.span_at(Some(time))?.timeline;
+        let nearest = backup_history::download(
+            &self.backup,
+            timeline,
+            RestoreWindow::at(time),
+            RestoreWindowTolerance::Nearest,
+        )
+        .await?;
+        if time < nearest.earliest {
+            return Ok(Some(nearest.earliest));
+        }
+
+        let before_damage = nearest
+            .last
+            .brake
+            .hold
+            .as_ref()
+            .and_then(|hold| hold.before);
+        let end = nearest.complete().filter(|complete| *complete < time);
+        Ok(end.map(|end| end.min(before_damage.unwrap_or(end))))
+    }
+
+    /// Downloads the newest state, whatever the brake has made of it.
+    pub(crate) async fn end(&self) -> Result<Arc<DownloadedJournal>> {
+        Box::pin(self.download(RestoreWindow::default(), RecoveryTimeOrigin::Named)).await
+    }
+
+    /// Downloads the newest state that is neither abandoned nor a disaster that nobody has accepted.
+    pub(crate) async fn default_point(&self) -> Result<DefaultRecoveryPoint> {
+        let newest = match self.head.clone().filter(|head| head.snapshot.is_some()) {
+            None => Box::pin(self.backup.open()?.newest()).await?,
+            head => head,
+        };
+        let is_backed_up = |span: &TimelineSpan| {
+            span.timeline
+                .zip(newest.as_ref())
+                .is_none_or(|(id, newest)| newest.knows(id))
+        };
+        let mut spans = self.timelines.ancestry()?.into_iter();
+        let span = spans
+            .rfind(is_backed_up)
+            .expect("every entry knows the first timeline");
+        if span.until.is_some() {
+            tracing::warn!(
+                "the newest timeline has no snapshot; this is a state of the primary before it"
+            );
+        }
+
+        let parent = spans.next_back().and_then(|parent| parent.timeline);
+        match (self.last_good_point(span, newest).await, parent) {
+            (Err(error), Some(parent)) if error.kind() == ErrorKind::Corrupt => {
+                let name = self.timelines.name(parent);
+                Err(error.with_remedy("For the timeline before, add", format!("--timeline {name}")))
+            }
+            (point, _) => point,
+        }
+    }
+
+    /// Downloads the end of `span`, or the moment before its disaster. `newest` is the last entry with a snapshot.
+    async fn last_good_point(
+        &self,
+        span: TimelineSpan,
+        newest: Option<BackupEntryManifest>,
+    ) -> Result<DefaultRecoveryPoint> {
+        if let Some(rewound_to) = span.until.filter(|_| span.is_rewound) {
+            let download = backup_history::download(
+                &self.backup,
+                span.timeline,
+                RestoreWindow::at(rewound_to),
+                RestoreWindowTolerance::Exact,
+            )
+            .await?;
+            let log = ReadOnlyJournal::from(Arc::clone(&download));
+            let end = ends_before(&log, log.complete(), rewound_to).await?;
+            return Ok(DefaultRecoveryPoint {
+                download,
+                at: end.is_none().then_some(rewound_to),
+                hold: None,
+            });
+        }
+
+        let brake = match newest.filter(|newest| Some(newest.timeline()) == span.timeline) {
+            Some(newest) => newest.brake,
+            None => {
+                let end = backup_history::download(
+                    &self.backup,
+                    span.timeline,
+                    RestoreWindow::default(),
+                    RestoreWindowTolerance::Exact,
+                )
+                .await?;
+                end.last.brake.clone()
+            }
+        };
+        let Some(hold) = brake.hold else {
+            let download = backup_history::download(
+                &self.backup,
+                span.timeline,
+                RestoreWindow::default(),
+                RestoreWindowTolerance::Exact,
+            )
+            .await?;
+            return Ok(DefaultRecoveryPoint {
+                download,
+                at: None,
+                hold: None,
+            });
+        };
+
+        let download =
+            backup_history::download_before(&self.backup, span.timeline, &hold, brake.accepted)
+                .await?;
+        let mut at = hold.before;
+        let log = ReadOnlyJournal::from(Arc::clone(&download));
+        if let Some(before) = at
+            && let Some(LastProvenTime(end)) = ends_before(&log, log.complete(), before).await?
+        {
+            at = end.and_then(commit_time);
+        }
+        Ok(DefaultRecoveryPoint {
+            download,
+            at,
+            hold: Some(hold),
+        })
+    }
+}
+
+/// Opens the journal of `reader`, if `time` is on its own timeline and proven there.
+pub(crate) async fn own_journal(
+    config: &Config,
+    reader: &AnyPipeline,
+    time: Timestamp,
+    origin: RecoveryTimeOrigin,
+) -> Result<ReadOnlyJournal> {
+    let log = ReadOnlyJournal::history_of(config, reader)?;
+    let own = reader.direction.timeline;
+    let history = JournalHistory::open(config, reader, Some(TimelineName::Id(own)))?;
+    if history.timelines.span_at(Some(time))?.timeline != Some(own) {
+        let error = Error::config(
+            "that time is on an earlier timeline; promote without it, and then restore in place",
+        );
+        return Err(offer_backup(error, reader));
+    }
+
+    prove_in_journal(config, reader, &log, time, origin).await?;
+    Ok(log)
+}
+
+/// Fails unless `log`, the journal of `reader`, shows the state at `time`.
+pub(crate) async fn prove_in_journal(
+    config: &Config,
+    reader: &AnyPipeline,
+    log: &ReadOnlyJournal,
+    time: Timestamp,
+    origin: RecoveryTimeOrigin,
+) -> Result<()> {
+    let proving = async {
+        wait_for_journal(config, reader, log, time).await?;
+        let pause =
+            CaptureObservationTimes::of_journal(config, reader).pause_at(time.as_microsecond());
+        refuse_in_pause(log, pause, time, origin).await
+    };
+    proving.await.map_err(|error| offer_backup(error, reader))
+}
+
+/// Fails unless `log`, the journal of `reader`, has every change up to `time`. Waits for a running process that is
+/// about to find that out.
+async fn wait_for_journal(
+    config: &Config,
+    reader: &AnyPipeline,
+    log: &ReadOnlyJournal,
+    time: Timestamp,
+) -> Result<()> {
+    let observed = || source_readers::observed(config, reader).complete;
+    let Some(end) = ends_before(log, observed(), time).await? else {
+        return Ok(());
+    };
+
+    let timing = config.timing;
+    let silence = observed().map_or(0, |at| (wall_clock() - at).unsigned_abs());
+    let patience = (timing.periods.backup + timing.limits.answer)
+        .saturating_sub(Duration::from_micros(silence));
+    let local = StateDir::new(&config.state_dir, &reader.name);
+    let catching_up = async {
+        while observed() < Some(time.as_microsecond())
+            && let Ok(LocalProcessState::Answers(view)) =
+                control_socket::status(&local, timing.limits.status).await
+            && view.state != PipelineState::Passive
+        {
+            tokio::time::sleep(timing.periods.tick).await;
+        }
+    };
+    drop(
+        waiting(
+            "the journal to reach that time",
+            timeout(patience, catching_up),
+        )
+        .await,
+    );
+
+    if observed() >= Some(time.as_microsecond()) {
+        return Ok(());
+    }
+    Err(LastProvenTime(end.0.max(observed())).refusal("this machine's journal", time))
+}
+
+/// Returns the last time up to `time` that the journal of `reader` proves, if it proves any. A replica may learn that
+/// it is complete a moment before the journal does, and the process may end in between.
+pub(crate) async fn last_proven_time(
+    config: &Config,
+    reader: &AnyPipeline,
+    time: UnixMicros,
+) -> Result<Option<Timestamp>> {
+    let log = ReadOnlyJournal::of(config, reader)?;
+    let ReadOnlyJournal { disk, keys, .. } = log.clone();
+    let before_gap = move || last_observed_time(&disk, &keys, time);
+    let Some(mut time) = commit_time(blocking("read the history", before_gap).await?) else {
+        return Ok(None);
+    };
+
+    let times = CaptureObservationTimes::of_journal(config, reader);
+    if let Some(LastProvenTime(end)) = ends_before(&log, times.observed.complete, time).await? {
+        let Some(end) = end.and_then(commit_time) else {
+            return Ok(None);
+        };
+        time = end;
+    }
+
+    let at = time.as_microsecond();
+    if let Some(pause) = times.pause_at(at)
+        && is_unknown_in_pause(&log, pause, at).await?
+    {
+        return Ok(commit_time(pause.from));
+    }
+    Ok(before_backlog(&log, at).await.or(Some(time)))
+}
+
+/// Fails if another machine has captured later changes than `log`, the journal of `reader`, has.
+pub(crate) async fn refuse_outrun(
+    config: &Config,
+    reader: &AnyPipeline,
+    log: &ReadOnlyJournal,
+) -> Result<()> {
+    let limits = config.timing.limits;
+    let mut later = None;
+    if let Some(backup) = &reader.backup
+        && let Ok(Ok(Some(head))) = timeout(limits.answer, Box::pin(backup.open()?.head())).await
+        && head.knows(reader.direction.timeline)
+    {
+        later = head.complete.or(Some(head.written));
+    }
+
+    let local = StateDir::new(&config.state_dir, &reader.name);
+    if let Ok(LocalProcessState::Answers(view)) =
+        control_socket::status(&local, limits.status).await
+        && view.state == PipelineState::Passive
+    {
+        later = Some(Timestamp::now());
+    }
+
+    let Some(later) = later else { return Ok(()) };
+    wait_for_journal(config, reader, log, later)
+        .await
+        .map_err(|error| offer_backup(error.about("the cluster has gone on"), reader))
+}
+
+/// Adds to an `error` about the journal of `reader` that there is a backup, if there is one.
+pub(crate) fn offer_backup(error: Error, reader: &AnyPipeline) -> Error {
+    if reader.backup.is_some() {
+        error.with_remedy("To read the backup, add", "--identity FILE")
+    } else {
+        error
+    }
+}
+
+/// The last time that a history proves, if it proves any.
+struct LastProvenTime(Option<UnixMicros>);
+
+impl LastProvenTime {
+    fn refusal(&self, history: &str, time: Timestamp) -> Error {
+        let advice = match self.0 {
+            Some(end) => format!(
+                "give {}, the last time that it proves",
+                HistoryBound::Time(end)
+            ),
+            None => "it proves no time yet".to_owned(),
+        };
+        Error::config(format!("{history} ends before {time}; {advice}"))
+    }
+}
+
+/// Returns the end of `log`, if that is before `time`. Its writer has `observed` the source up to some time.
+async fn ends_before(
+    log: &ReadOnlyJournal,
+    observed: Option<UnixMicros>,
+    time: Timestamp,
+) -> Result<Option<LastProvenTime>> {
+    let time = time.as_microsecond();
+    if Some(time) <= observed {
+        return Ok(None);
+    }
+
+    // The reader itself refuses a time before the beginning.
+    let Some(point) = point_at(log, time).await?.filter(|point| !point.has_more) else {
+        return Ok(None);
+    };
+    let end = observed.max(point.latest.map(Timestamp::as_microsecond));
+    Ok((end < Some(time)).then_some(LastProvenTime(end)))
+}
+
+/// Fails if changes that were read after `time` may have been made before it.
+async fn refuse_in_pause(
+    log: &ReadOnlyJournal,
+    pause: Option<CapturePause>,
+    time: Timestamp,
+    origin: RecoveryTimeOrigin,
+) -> Result<()> {
+    let at = time.as_microsecond();
+    refuse_in_backlog(log, at).await?;
+
+    let Some(pause) = pause.filter(|_| origin == RecoveryTimeOrigin::Named) else {
+        return Ok(());
+    };
+    if !is_unknown_in_pause(log, pause, at).await? {
+        return Ok(());
+    }
+
+    let [from, until] = [pause.from, pause.until].map(HistoryBound::Time);
+    Err(Error::config(format!(
+        "the state at {time} is unknown: the source tells no commit times, and was not followed between {from} and \
+         {until}; give one of these times, as in `--at {from}`. Without a time, `promote` and `restore` take the last \
+         state before any damage"
+    )))
+}
+
+/// Returns whether changes were read between the time `at` and the end of its `pause`.
+async fn is_unknown_in_pause(
+    log: &ReadOnlyJournal,
+    pause: CapturePause,
+    at: UnixMicros,
+) -> Result<bool> {
+    let last_change = async |at| point_at(log, at).await.map(|point| Some(point?.latest));
+    // The writer's clock may be ahead of this one.
+    let until = pause.until.min(wall_clock());
+
+    let own = last_change(at).await?;
+    Ok(own.is_some() && own != last_change(until).await?)
+}
+
+/// Fails if the changes around the time `at` were read as one, and so with their later values.
+async fn refuse_in_backlog(log: &ReadOnlyJournal, at: UnixMicros) -> Result<()> {
+    match before_backlog(log, at).await {
+        None => Ok(()),
+        Some(before) => Err(Error::config(format!(
+            "the state at {} is unknown: the source was not followed then, and keeps no earlier \
+             values; give {before}, the last time before that",
+            HistoryBound::Time(at),
+        ))),
+    }
+}
+
+/// Returns the last time before the backlog within which the time `at` lies, if it does.
+pub(crate) async fn before_backlog(log: &ReadOnlyJournal, at: UnixMicros) -> Option<Timestamp> {
+    /// LIMIT: how long a transaction may take from its time to its commit.
+    const COMMIT_DELAY: UnixMicros = 100_000;
+
+    // The reader itself says what else is wrong with a time.
+    let first = point_at(log, at).await.ok()??.left_out?;
+    commit_time(first - 1).filter(|_| at - first > COMMIT_DELAY)
+}
+
+/// When the capture behind a history has followed its source.
+struct CaptureObservationTimes {
+    observed: ObservedPeriods,
+    /// How far it may be behind without a pause; `None` if the source tells commit times.
+    usual_delay: Option<UnixMicros>,
+}
+
+impl CaptureObservationTimes {
+    fn of(config: &Config, reader: &AnyPipeline, log: Option<&ReadOnlyJournal>) -> Self {
+        match log.and_then(|log| log.download.as_deref()) {
+            Some(download) => Self::of_backup(download, usual_delay(config)),
+            None => Self::of_journal(config, reader),
+        }
+    }
+
+    fn of_journal(config: &Config, reader: &AnyPipeline) -> Self {
+        Self {
+            observed: source_readers::observed(config, reader),
+            usual_delay: reader
+                .src
+                .traits()
+                .lacks_commit_times
+                .then(|| usual_delay(config)),
+        }
+    }
+
+    fn of_backup(download: &DownloadedJournal, usual_delay: UnixMicros) -> Self {
+        Self {
+            observed: ObservedPeriods {
+                complete: download.complete().map(Timestamp::as_microsecond),
+                pauses: download.pauses.clone(),
+                ..ObservedPeriods::default()
+            },
+            usual_delay: download
+                .last
+                .origin
+                .lacks_commit_times
+                .then_some(usual_delay),
+        }
+    }
+
+    /// Returns the pause in which the time `at` lies. A capture records one only when it has caught up, so it may be
+    /// one that has not ended.
+    fn pause_at(&self, at: UnixMicros) -> Option<CapturePause> {
+        if let Some(ended) = self.observed.pauses.iter().find(|pause| pause.contains(at)) {
+            return Some(*ended);
+        }
+
+        let from = match self.observed.paused_since {
+            Some(since) => Some(since).filter(|since| at > *since),
+            None => {
+                let usual_delay = self.usual_delay?;
+                self.observed
+                    .complete
+                    .filter(|last| at - last > usual_delay)
+            }
+        };
+        from.map(|from| CapturePause {
+            from,
+            until: wall_clock(),
+        })
+    }
+}
+
+/// Returns the pause of the capture behind `log` in which the time `at` lies.
+pub(crate) fn pause_at(
+    config: &Config,
+    reader: &AnyPipeline,
+    log: &ReadOnlyJournal,
+    at: UnixMicros,
+) -> Option<CapturePause> {
+    CaptureObservationTimes::of(config, reader, Some(log)).pause_at(at)
+}
+
+/// Returns the earliest time at which the source of `reader` can have made a change that has the time `at` in `log`.
+pub(crate) fn earliest_commit(
+    config: &Config,
+    reader: &AnyPipeline,
+    log: Option<&ReadOnlyJournal>,
+    at: UnixMicros,
+) -> UnixMicros {
+    let times = CaptureObservationTimes::of(config, reader, log);
+    let followed = times.pause_at(at).map_or(at, |pause| pause.from);
+    followed - times.usual_delay.unwrap_or(0)
+}
+
+/// Returns `None` for a time before the beginning of `log`.
+pub(crate) async fn point_at(
+    log: &ReadOnlyJournal,
+    time: UnixMicros,
+) -> Result<Option<RecoveryPoint>> {
+    let ReadOnlyJournal { disk, keys, .. } = log.clone();
+    blocking("read the history", move || {
+        seek(
+            &HistoryBound::Time(time),
+            &disk,
+            &keys,
+            JournalReader::settled(&*disk),
+        )
+    })
+    .await
+}
