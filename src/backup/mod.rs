@@ -1,4 +1,4 @@
-//! Backups: `backup` and `check` here; what `run` does in `continuous` and `capture`; and reading them in `read`.
+//! Backups: `backup` and `check` here; what `run` does in `continuous_backup` and `backup_only_pipeline`; and reading them in `backup_history`.
 
 pub(crate) mod backup_history;
 pub(crate) mod backup_only_pipeline;

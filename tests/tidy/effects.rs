@@ -2,85 +2,116 @@
 
 use crate::{programs, report, sources};
 
-/// Whether a file must be pure. Pure files decide but never act, and get time and data as arguments.
+/// Folders whose files must all be pure, but for [`EXCEPTIONS`]. Pure files decide but never act, and get time and data
+/// as arguments.
+const PURE_FOLDERS: &[&str] = &[
+    "crates/core/src/convert/",
+    "crates/core/src/model/",
+    "crates/dynamodb-simulator/src/",
+    "crates/lifecycle/src/",
+    "crates/postgres/src/wire/",
+    "crates/teleport/src/",
+];
+
+const EXCEPTIONS: &[&str] = &[
+    "crates/dynamodb-simulator/src/main.rs",
+    "crates/dynamodb-simulator/src/server.rs",
+    "crates/teleport/src/audit/sink_transform.rs",
+    "crates/teleport/src/audit/source_transform.rs",
+    "crates/teleport/src/cluster_summary.rs",
+    "crates/teleport/src/filter/filter_transforms.rs",
+    "crates/teleport/src/filter/pseudonymized_source.rs",
+    "crates/teleport/src/init/mod.rs",
+    "crates/teleport/src/live_cluster_guard.rs",
+    "crates/teleport/src/proxy_lookup.rs",
+    "crates/teleport/src/test_cluster_check.rs",
+];
+
+/// The names of files that must be pure in every backend.
+const PURE_NAMES: &[&str] = &[
+    "audit_codec.rs",
+    "column_reader.rs",
+    "convert.rs",
+    "key_codec.rs",
+    "row_body.rs",
+    "table_definition.rs",
+    "time_format.rs",
+];
+
+/// The other files that must be pure.
+const PURE_FILES: &[&str] = &[
+    "crates/backup/src/download_plan.rs",
+    "crates/backup/src/json_lines.rs",
+    "crates/backup/src/manifest_format.rs",
+    "crates/core/src/lane_ownership.rs",
+    "crates/dynamodb/src/stream/shard_lineage.rs",
+    "crates/dynamodb/src/stream/shard_offset.rs",
+    "crates/engine/src/damage_brake.rs",
+    "crates/engine/src/diff/row_comparison.rs",
+    "crates/engine/src/flow/changed_key_window.rs",
+    "crates/engine/src/flow/commit_frontier.rs",
+    "crates/engine/src/flow/ended_partitions.rs",
+    "crates/engine/src/lane/change_coalescer.rs",
+    "crates/engine/src/lane/commit_builder.rs",
+    "crates/engine/src/lane/lane_router.rs",
+    "crates/engine/src/lane/mod.rs",
+    "crates/engine/src/retry_policy.rs",
+    "crates/engine/src/session_plan.rs",
+    "crates/engine/src/takeover_watcher.rs",
+    "crates/engine/src/write_admission.rs",
+    "crates/etcd/src/revision_position.rs",
+    "crates/etcd/src/version_defects.rs",
+    "crates/firestore/src/listen_state_machine.rs",
+    "crates/journal/src/batch_subranges.rs",
+    "crates/journal/src/frame_codec.rs",
+    "crates/journal/src/frame_encryption.rs",
+    "crates/journal/src/header_format.rs",
+    "crates/journal/src/journal_records.rs",
+    "crates/journal/src/pitr/recovery_point.rs",
+    "crates/journal/src/record_codec.rs",
+    "crates/kafka/src/capture_state.rs",
+    "crates/kafka/src/record_format.rs",
+    "crates/kafka/src/record_seal.rs",
+    "crates/objects/src/object_layout.rs",
+    "crates/postgres/src/kv_row.rs",
+    "crates/sqlite/src/log_continuity.rs",
+    "crates/testkit/src/audit.rs",
+    "crates/testkit/src/memory/body.rs",
+    "crates/testkit/src/memory/log.rs",
+    "src/commands/promote/operator_steps.rs",
+    "src/notify/verdict_debounce.rs",
+    "src/objects/listing_schedule.rs",
+    "src/verdict/mod.rs",
+    "src/verdict/verdict_rules.rs",
+];
+
 fn is_pure(path: &str) -> bool {
-    const ENGINE: &[&str] = &[
-        "admission.rs",
-        "brake.rs",
-        "diff/compare.rs",
-        "flow/ended_partitions.rs",
-        "flow/frontier.rs",
-        "flow/changed_key_window.rs",
-        "lane/coalesce.rs",
-        "lane/mod.rs",
-        "lane/router.rs",
-        "lane/commit_builder.rs",
-        "session_plan.rs",
-        "retry.rs",
-        "passive_watcher.rs",
-    ];
-    const BACKENDS: &[&str] = &[
-        "audit.rs",
-        "table_shape.rs",
-        "kv_row.rs",
-        "body.rs",
-        "time_format.rs",
-        "convert.rs",
-        "log.rs",
-        "log_continuity.rs",
-        "format.rs",
-        "record_format.rs",
-        "codec.rs",
-        "records.rs",
-        "batch_pieces.rs",
-        "record_seal.rs",
-        "frame.rs",
-        "key_codec.rs",
-        "recovery_point.rs",
-        "shard_offset.rs",
-        "position.rs",
-        "shard_lineage.rs",
-        "listener.rs",
-        "version.rs",
-        "columns.rs",
-    ];
-    let name = path.rsplit('/').next().unwrap();
-    let Some((package, file)) = path
-        .strip_prefix("crates/")
-        .and_then(|path| path.split_once("/src/"))
-    else {
-        return [
-            "src/objects/listing_schedule.rs",
-            "src/commands/promote/operator_steps.rs",
-            "src/notify/verdict_debounce.rs",
-            "src/verdict/mod.rs",
-            "src/verdict/verdict_rules.rs",
-        ]
-        .contains(&path);
-    };
-    match package {
-        "core" => file.starts_with("model/") || file.starts_with("convert") || file == "ledger.rs",
-        "engine" => ENGINE.contains(&file),
-        "teleport" => ![
-            "audit/sink.rs",
-            "audit/source.rs",
-            "cluster_summary.rs",
-            "filter/pseudonymized_source.rs",
-            "filter/transforms.rs",
-            "live_cluster_guard.rs",
-            "init/mod.rs",
-            "proxy_lookup.rs",
-            "test_cluster.rs",
-        ]
-        .contains(&file),
-        "dynamodb-simulator" => !["main.rs", "server.rs"].contains(&name),
-        "backup" => ["download_plan.rs", "format.rs", "json_lines.rs"].contains(&file),
-        "journal" if file == "encryption.rs" => true,
-        "lifecycle" => true,
-        "objects" => file == "layout.rs",
-        "kafka" if file == "ledger.rs" => true,
-        _ => file.starts_with("wire/") || BACKENDS.contains(&name),
-    }
+    let is_in_pure_folder = PURE_FOLDERS.iter().any(|folder| path.starts_with(folder));
+    let has_pure_name = path.starts_with("crates/") && PURE_NAMES.contains(&file_name(path));
+
+    PURE_FILES.contains(&path)
+        || has_pure_name
+        || (is_in_pure_folder && !EXCEPTIONS.contains(&path))
+}
+
+fn file_name(path: &str) -> &str {
+    path.rsplit('/').next().unwrap()
+}
+
+/// Otherwise a file that is renamed would no longer be checked.
+#[test]
+fn the_lists_of_pure_files_name_only_what_exists() {
+    let programs = programs();
+    let paths = || programs.iter().map(|(path, _)| path);
+
+    let findings = [PURE_FOLDERS, EXCEPTIONS, PURE_NAMES, PURE_FILES]
+        .concat()
+        .into_iter()
+        .filter(|listed| {
+            !paths().any(|path| path.starts_with(listed) || file_name(path) == *listed)
+        })
+        .map(|listed| format!("tests/tidy/effects.rs: there is no {listed}"));
+    report(findings.collect());
 }
 
 /// Words that a pure file must not contain.

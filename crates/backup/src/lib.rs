@@ -3,7 +3,7 @@
 //! ```text
 //! log/000000000042.jsonl.zst.age                                     an entry: changes and files
 //! snapshots/000000000040-20260401T060008Z-5f3a9c01/000000.jsonl.zst.age    a part of a snapshot
-//! members/audit/, members/recordings/                                the rest of the cluster: `audit_events`, `objects`
+//! members/audit/, members/recordings/                                the rest of the cluster: `audit_event_backup`, `object_backup`
 //! branch-0c1f77aa/, named by branches/0c1f77aa                       the backup of a copy of the cluster
 //! horizons/000000000040-20260401T070000Z                             where `prune` has cut
 //! ```
@@ -15,7 +15,7 @@
 //! A writer keeps no state of its own: the manifest of its last entry says where it continues. A reader turns a series
 //! into a temporary journal, so everything that reads a journal also reads a backup.
 //!
-//! Start at `format` and `encryption`. `shipper` writes; `download_plan` and `download` read; `inspect` lists and verifies.
+//! Start at `manifest_format` and `age_encryption`. `journal_shipper` writes; `download_plan` and `backup_download` read; `backup_inspection` lists and verifies.
 //!
 //! Of driftless, this crate uses `driftless-core`, `driftless-journal`, `driftless-lifecycle` and `driftless-objects`.
 #![warn(unreachable_pub)]

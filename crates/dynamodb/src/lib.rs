@@ -3,18 +3,18 @@
 //! | file | what |
 //! |---|---|
 //! | `settings`, `options` | reads the configuration; the options of one table |
-//! | `canonical_number`, `body` | one text for each number, one encoding for each item; pure |
-//! | `teleport_item`, `audit` | Teleport's item in a body; Teleport's audit event in an item; pure |
-//! | `key_codec`, `table_shape` | converts keys; describes a table so that another one like it can be created; pure |
+//! | `canonical_number`, `row_body` | one text for each number, one encoding for each item; pure |
+//! | `teleport_item`, `audit_codec` | Teleport's item in a body; Teleport's audit event in an item; pure |
+//! | `key_codec`, `table_definition` | converts keys; describes a table so that another one like it can be created; pure |
 //! | `errors` | translates every error of the client |
 //! | `connect`, `request_address`, `rate_limit` | region, credentials, the client; where requests go; their rate limit |
 //! | `describe_table`, `create_tables` | reads the description of a table; creates missing tables at a destination |
 //! | `read_items`, `range_split`, `store` | reads the present state: pages, single keys, ranges |
 //! | `source`, `stream` | the control side of a source; reads the changes of its table |
-//! | `ledger` | the stream records at a destination; pure |
-//! | `sink`, `claim`, `read_ledger`, `conditional_update` | the control side of a destination: claim, inspect, heartbeat, forget |
-//! | `writer`, `transaction` | sends a lane's commits, one transaction each; converts changes into actions (pure) |
-//! | `check`, `capacity_units`, `iam` | finds problems; what writing costs; what a policy must allow (the last two pure) |
+//! | `checkpoint_records` | the stream records at a destination; pure |
+//! | `sink`, `lane_claim`, `read_checkpoints`, `conditional_update` | the control side of a destination: claim, inspect, heartbeat, forget |
+//! | `writer`, `transaction_builder` | sends a lane's commits, one transaction each; converts changes into actions (pure) |
+//! | `preflight_checks`, `capacity_units`, `iam_policy` | finds problems; what writing costs; what a policy must allow (the last two pure) |
 //!
 //! driftless only reads a source. The one exception: with `manage.stream`, it may turn on the table's stream.
 //!

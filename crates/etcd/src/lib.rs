@@ -4,20 +4,20 @@
 //! |---|---|
 //! | `settings`, `options` | reads the configuration; the options of one side |
 //! | `key_codec` | converts keys and values between a cluster's layout and the common form; pure |
-//! | `body` | the body of a row: value, expiry time, revision; pure |
-//! | `position` | the partition's name, and positions as text; pure |
-//! | `version` | which watch defects a server's version has; pure |
+//! | `row_body` | the body of a row: value, expiry time, revision; pure |
+//! | `revision_position` | the partition's name, and positions as text; pure |
+//! | `version_defects` | which watch defects a server's version has; pure |
 //! | `errors` | translates every error of the client library |
-//! | `tls`, `connect` | certificates, users, and one shared connection that moves to another peer when it is lost |
+//! | `peer_endpoints`, `connect` | certificates, users, and one shared connection that moves to another peer when it is lost |
 //! | `connect::lease_expiry_reader` | reads when leases expire, with a rate limit and a cache |
 //! | `read_rows`, `store` | reads the current rows: pages, single keys, ranges |
 //! | `range_split`, `page_bounds` | divides ranges by key count; bounds each page so that the server counts few keys; pure |
 //! | `stream` | follows changes: reads the watch, and asks again for leases, because no watch reports a renewal |
 //! | `source` | the control side of a source: reads its head, and opens its stream of changes |
-//! | `check` | checks a cluster before a pipeline uses it |
-//! | `ledger` | the stream records at a destination: keys, values; pure |
+//! | `preflight_checks` | checks a cluster before a pipeline uses it |
+//! | `checkpoint_records` | the stream records at a destination: keys, values; pure |
 //! | `sink` | the control side of a destination: claim, inspect, heartbeat, forget, one transaction each |
-//! | `writer`, `transaction` | sends a lane's commits, one transaction each; converts changes into operations (pure) |
+//! | `writer`, `transaction_builder` | sends a lane's commits, one transaction each; converts changes into operations (pure) |
 //! | `lease_grants`, `lease_repair` | grants shared leases at a destination; corrects their expiry after an election |
 //! | `transaction_limits` | measures how much one transaction at a destination can hold |
 //!

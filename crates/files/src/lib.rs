@@ -3,9 +3,9 @@
 //! | file | what |
 //! |---|---|
 //! | `settings` | reads the configuration; opens a side, and checks it |
-//! | `audit` | lines as events; pure |
+//! | `audit_codec` | lines as events; pure |
 //! | `log_folder` | lists the files, and reads their lines |
-//! | `store`, `line_index` | reads all lines; finds the line of an event |
+//! | `store`, `log_line_index` | reads all lines; finds the line of an event |
 //! | `source` | follows the files as they grow |
 //! | `sink` | appends to files of its own, and keeps the records of pipelines |
 //!

@@ -3,10 +3,10 @@
 //! | file | what |
 //! |---|---|
 //! | `settings`, `endpoint` | read the configuration; open a side, and check it |
-//! | `connect`, `query` | the connection, credentials and errors; builds queries |
-//! | `body`, `convert`, `audit` | documents as rows, as items, and as events; pure |
+//! | `connect`, `query_builder` | the connection, credentials and errors; builds queries |
+//! | `row_body`, `convert`, `audit_codec` | documents as rows, as items, and as events; pure |
 //! | `store` | reads the current rows |
-//! | `listener` | turns the messages of `Listen` into steps between consistent points; pure |
+//! | `listen_state_machine` | turns the messages of `Listen` into steps between consistent points; pure |
 //! | `running_listener`, `source` | runs a listener and keeps its last steps; sends them as batches |
 //! | `sink`, `writer` | the records of pipelines; one `Commit` for each commit of a lane |
 //!

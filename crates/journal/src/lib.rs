@@ -15,7 +15,7 @@
 //!
 //! The writer and the reader have no clock and start no thread: callers pass the time.
 //!
-//! `format` defines the bytes of segments and frames, `codec` those of records, and `encryption` their encryption.
+//! `header_format` defines the bytes of segments and frames, `record_codec` those of records, and `frame_encryption` their encryption.
 //!
 //! Of driftless, this crate uses only `driftless-core`.
 //! Start at [`JournalWriter`] and [`JournalReader`].

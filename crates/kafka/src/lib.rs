@@ -9,10 +9,10 @@
 //! | `settings`, `endpoint` | reads the configuration; opens a side |
 //! | `connect` | creates the clients of librdkafka, and translates their errors |
 //! | `topic_admin` | creates topics, and checks their settings |
-//! | `ledger` | the capture's state, and positions; pure |
+//! | `capture_state` | the capture's state, and positions; pure |
 //! | `record_format`, `convert` | a change as a record; Teleport's items as bodies; pure |
 //! | `record_seal` | authenticates and encrypts a record; pure |
-//! | `row_stamps` | proves that a partition has exactly the rows that the capture wrote |
+//! | `row_integrity` | proves that a partition has exactly the rows that the capture wrote |
 //! | `topic::partition_reader`, `topic` | reads partitions up to an offset; reads the newest state |
 //! | `row_index`, `temporary_database`, `store` | the newest row of each key, in a temporary file, for copies and comparisons |
 //! | `sink`, `writer` | the capture: claims the topic, and writes one transaction for each commit |

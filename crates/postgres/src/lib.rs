@@ -5,8 +5,8 @@
 //! 1. `settings` reads the configuration, and `endpoint` opens a side with it.
 //! 2. [`sink`] receives a stream, through one `writer` per lane. A lane gets a fixed share of the keys. [`store`] reads
 //!    the rows that exist. `source` opens the [`stream`], which follows the changes. [`preflight_checks`] tells the operator what is
-//!    wrong. `scratch` makes the databases of drills.
-//! 3. `columns` shows rows as JSON. `convert` converts Teleport's items, and `audit` the rows of its audit log.
+//!    wrong. `scratch_store` makes the databases of drills.
+//! 3. `column_reader` shows rows as JSON. `convert` converts Teleport's items, and `audit_codec` the rows of its audit log.
 //! 4. [`raw`] holds what only arbitrary schemas need, such as a copy of the schema, new columns and sequences.
 //! 5. [`checkpoint_records`] holds driftless' own records in a `destination`.
 //! 6. [`admin`] manages the replication slot and the publication. It finds the head (the end of the server's log), and
@@ -15,7 +15,7 @@
 //!    [`errors`] translates their errors.
 //! 8. [`kv_row`] is a row of Teleport's table. [`row_body`] encodes rows, in both the Teleport and the raw layout, and
 //!    `column_arrays` encodes them as parameters. [`wire`] decodes the bytes of the replication stream.
-//! 9. [`table_definition`] is a table's definition, and `sql_name` its name. `fingerprint` compares definitions.
+//! 9. [`table_definition`] is a table's definition, and `sql_name` its name. `table_fingerprint` compares definitions.
 //!
 //! Of driftless, this crate uses only `driftless-core`. Start at [`REGISTRATION`].
 #![warn(unreachable_pub)]

@@ -8,15 +8,15 @@
 //! | `poll_schedule` | when to poll a shard again; pure |
 //! | `reader_limit` | when to leave a shard to the auth servers; pure |
 //! | `head_requests` | when a request for the head can be answered; pure |
-//! | `record` | converts a record into a change; pure |
+//! | `record_conversion` | converts a record into a change; pure |
 //! | `lenient_parser` | reads a page that the client cannot parse; pure |
-//! | `client` | the calls of a stream, and what their errors mean |
+//! | `streams_client` | the calls of a stream, and what their errors mean |
 //! | `page_requests` | the pages that are requested at the same time |
 //! | `resume_check` | proves that a stream can continue |
 //! | `batch_filler` | puts pages into batches |
-//! | `follow` | the task that reads all shards |
+//! | `stream_follower` | the task that reads all shards |
 //! | `shared_state` | the state that the source and the task share |
-//! | `tail` | opens the stream that the engine reads |
+//! | `change_stream` | opens the stream that the engine reads |
 
 mod batch_filler;
 pub(crate) mod change_stream;

@@ -6,11 +6,11 @@
 //! | `watch_health` | distinguishes an idle watch from a dead one; pure |
 //! | `lease_schedule` | decides which leases to read again, and when; pure |
 //! | `watch_connection` | one watch at one member |
-//! | `read_ahead` | more watches that read ahead while the stream is far behind |
+//! | `read_ahead_watches` | more watches that read ahead while the stream is far behind |
 //! | `lease_refresh` | reads leases again, and the rows of renewed ones |
-//! | `follow` | the task that turns all of this into batches |
+//! | `stream_follower` | the task that turns all of this into batches |
 //! | `shared_state` | the state that the source and the task share |
-//! | `tail` | opens the stream that the engine reads |
+//! | `change_stream` | opens the stream that the engine reads |
 
 pub(crate) mod change_stream;
 mod lease_refresh;

@@ -19,7 +19,7 @@
 //! holds none of their batches.
 //!
 //! If a capture fails, every follower fails with the same fault, and its pipeline decides whether to retry. The next
-//! tail that a pipeline opens starts another capture. If no pipeline opens a tail, `restart` starts the capture. After
+//! tail that a pipeline opens starts another capture. If no pipeline opens a tail, `capture_restart` starts the capture. After
 //! the disk has failed, no capture starts any more.
 
 mod backlog_batch_joiner;

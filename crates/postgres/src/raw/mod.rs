@@ -6,7 +6,7 @@
 //!   composite types.
 //! - `index_names` and `index_differences` deal with the indexes that a destination already has.
 //! - [`sequences`] replicates the values of sequences.
-//! - `schema_objects` and `uncompared_data` find what a comparison of rows would not notice.
+//! - `schema_objects` and `unverified_data` find what a comparison of rows would not notice.
 //!
 //! The sink, the writer, the store and the stream call these modules. These modules call none of them.
 
