@@ -75,7 +75,6 @@ const PURE_FILES: &[&str] = &[
     "crates/objects/src/object_layout.rs",
     "crates/postgres/src/kv_row.rs",
     "crates/sqlite/src/log_continuity.rs",
-    "crates/testkit/src/audit.rs",
     "crates/testkit/src/memory/body.rs",
     "crates/testkit/src/memory/log.rs",
     "src/commands/promote/operator_steps.rs",
