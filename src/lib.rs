@@ -47,7 +47,7 @@ pub use self::commands::failover::PreparedFailover;
 pub use self::commands::gate::StartupGateDecision;
 pub use self::commands::pipeline_job::{PipelineJob, VerifyOptions};
 pub use self::commands::promote::{
-    FailoverOptions, OperatorStep, PromotedDestinations, PromotedObjectCounts, PromotionReceipt,
+    FailoverOptions, OperatorStep, PromotedDestinations, PromotionReceipt, ReplicaObjectCounts,
     RunningClusterEvidence, StopServers,
 };
 pub use self::commands::restore_site::{RestoreOptions, SiteRestoreReport};

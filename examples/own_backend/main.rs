@@ -11,7 +11,7 @@ use driftless::{
     BackendRegistry, CancellationToken, Error, Replicator, Result, VerifyOptions, config, sqlite,
 };
 use driftless_core::endpoint::{
-    BackendRegistration, EndpointSettings, PipelineOptions, SinkEndpoint, SourceEndpoint,
+    BackendRegistration, EndpointSettings, OpenedSink, OpenedSource, PipelineOptions,
 };
 use driftless_core::model::{BackendName, DataLayout};
 use driftless_core::yaml::ProcessEnvironment;
@@ -61,14 +61,14 @@ impl EndpointSettings for Memory {
         self.equals(other).then_some("memory")
     }
 
-    fn open_source(&self, _: &PipelineOptions<'_>) -> Result<SourceEndpoint> {
+    fn open_source(&self, _: &PipelineOptions<'_>) -> Result<OpenedSource> {
         let (map, log) = SERVER.clone();
-        Ok(SourceEndpoint::new("memory".into(), log, map))
+        Ok(OpenedSource::new("memory".into(), log, map))
     }
 
-    fn open_sink(&self, _: &PipelineOptions<'_>) -> Result<SinkEndpoint> {
+    fn open_sink(&self, _: &PipelineOptions<'_>) -> Result<OpenedSink> {
         let (map, _) = SERVER.clone();
-        Ok(SinkEndpoint::new(
+        Ok(OpenedSink::new(
             "memory".into(),
             Arc::<Map>::clone(&map),
             map,

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use driftless::{CancellationToken, Config, Error, PipelineConfig, Replicator, Result, sqlite};
 use driftless_core::endpoint::{
-    BackendRegistration, EndpointSettings, PipelineOptions, SinkEndpoint, SourceEndpoint,
+    BackendRegistration, EndpointSettings, OpenedSink, OpenedSource, PipelineOptions,
 };
 use driftless_core::model::{BackendName, DataLayout, shown};
 
@@ -42,11 +42,11 @@ impl EndpointSettings for Printer {
         None
     }
 
-    fn open_source(&self, _: &PipelineOptions<'_>) -> Result<SourceEndpoint> {
+    fn open_source(&self, _: &PipelineOptions<'_>) -> Result<OpenedSource> {
         Err(Error::config("cannot read from a printer; use it as `dst`"))
     }
 
-    fn open_sink(&self, _: &PipelineOptions<'_>) -> Result<SinkEndpoint> {
+    fn open_sink(&self, _: &PipelineOptions<'_>) -> Result<OpenedSink> {
         // Values hold private keys, and keys may hold tokens: `shown` hides these.
         let map = Map::new(|key, body| {
             println!(
@@ -55,7 +55,7 @@ impl EndpointSettings for Printer {
                 shown("", key)
             )
         });
-        Ok(SinkEndpoint::new(
+        Ok(OpenedSink::new(
             "printer".into(),
             Arc::new(map.clone()),
             Arc::new(map),

@@ -10,9 +10,9 @@ use driftless_core::model::{
     ChangeBatch, ChangeOp, ChangeSelection, LaneClaim, LaneCommit, LaneRecord, PipelineId,
     PipelineRecord, Position, SourceTable,
 };
+use driftless_core::row_store::{RowStore, ScanRange};
 use driftless_core::sink::{CommitLimits, Sink, SinkWriter};
 use driftless_core::source::BoxedFuture;
-use driftless_core::store::{RowStore, ScanRange};
 use parking_lot::Mutex;
 
 /// Takes the key of each change, and its body unless it is a delete.

@@ -6,7 +6,7 @@ use driftless_backup::{
     BackupOriginPipeline, DownloadedJournal, RestoreWindow, RestoreWindowTolerance,
 };
 use driftless_core::endpoint::{
-    BackendRegistration, EndpointSettings, PipelineOptions, SinkEndpoint, SourceEndpoint,
+    BackendRegistration, EndpointSettings, OpenedSink, OpenedSource, PipelineOptions,
 };
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{BrakeHold, DataLayout, DatasetKind};
@@ -154,11 +154,11 @@ impl EndpointSettings for BackedUpSource {
         None
     }
 
-    fn open_source(&self, _: &PipelineOptions<'_>) -> Result<SourceEndpoint> {
+    fn open_source(&self, _: &PipelineOptions<'_>) -> Result<OpenedSource> {
         Err(Error::config(NO_ADDRESS))
     }
 
-    fn open_sink(&self, _: &PipelineOptions<'_>) -> Result<SinkEndpoint> {
+    fn open_sink(&self, _: &PipelineOptions<'_>) -> Result<OpenedSink> {
         Err(Error::config(NO_ADDRESS))
     }
 }

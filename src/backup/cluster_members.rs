@@ -9,9 +9,9 @@ use driftless_backup::{
 };
 use driftless_core::error::Result;
 use driftless_core::model::commit_time;
-use driftless_core::store::RowStore;
+use driftless_core::row_store::RowStore;
 use driftless_lifecycle::ReplicationDirection;
-use driftless_objects::store::ObjectStorage;
+use driftless_objects::object_storage::ObjectStorage;
 use jiff::Timestamp;
 use parking_lot::Mutex;
 use tokio::sync::watch;

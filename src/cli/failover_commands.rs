@@ -16,7 +16,7 @@ use crate::cli::confirm::{PromptAnswerSource, ask};
 use crate::cli::exit_codes::ProgramExitCode;
 use crate::cli::message::{TerminalColour, UserMessage};
 use crate::cli::result_printer::{ResultPrinter, line};
-use crate::cli::{receipts, signals};
+use crate::cli::{command_receipts, signals};
 use crate::commands::gate;
 use crate::commands::promote::PromotionReceipt;
 use crate::config::{BackupKeyring, Config};
@@ -125,7 +125,7 @@ pub(super) async fn promote(
         printer.report(
             "steps",
             &json!({ "steps": steps }),
-            &receipts::steps(&steps),
+            &command_receipts::steps(&steps),
         )?;
     }
     let (hook, ()) = tokio::join!(Box::pin(promoted.run_hook()), Box::pin(promoted.notify()));
@@ -133,11 +133,9 @@ pub(super) async fn promote(
         if let Err(error) = &hook {
             tracing::error!("{error}");
         }
-        promoted
-            .wait(patience)
-            .await?
-            .iter()
-            .try_for_each(|one| printer.report("confirmed", one, &receipts::confirmed(one)))?;
+        promoted.wait(patience).await?.iter().try_for_each(|one| {
+            printer.report("confirmed", one, &command_receipts::confirmed(one))
+        })?;
     }
     hook.map(|()| ProgramExitCode::Done)
 }
@@ -159,7 +157,7 @@ impl PromotionDialogue {
 
         let mut subject = UserMessage::default();
         for preview in previews {
-            let message = receipts::promotion(preview);
+            let message = command_receipts::promotion(preview);
             if is_one_screen {
                 self.shown.insert(preview.pipeline.clone(), message.clone());
             }
@@ -171,7 +169,7 @@ impl PromotionDialogue {
 
     /// Prints a receipt, without what its preview has just said.
     fn print(&self, receipt: &PromotionReceipt) -> Result<()> {
-        let mut message = receipts::promotion(receipt);
+        let mut message = command_receipts::promotion(receipt);
         if let Some(preview) = self.shown.get(&receipt.pipeline) {
             message.drop_fields_of(preview);
         }
@@ -331,7 +329,7 @@ pub(super) async fn resume(
     let replicator = replicator.oriented().await?;
     let resumption = replicator.prepare_resume().await?;
     for preview in resumption.previews() {
-        printer.report("held", preview, &receipts::hold_preview(preview))?;
+        printer.report("held", preview, &command_receipts::hold_preview(preview))?;
     }
     resumption.admit()?;
 
@@ -389,8 +387,8 @@ pub(super) async fn failback(
     }
     let all = replicator.failback().await?;
     all.iter()
-        .try_for_each(|one| printer.report("failback", one, &receipts::failed_back(one)))?;
-    printer.say(&receipts::after_failback(
+        .try_for_each(|one| printer.report("failback", one, &command_receipts::failed_back(one)))?;
+    printer.say(&command_receipts::after_failback(
         all.iter().any(|one| one.reversed),
     ))?;
     Ok(ProgramExitCode::Done)
@@ -413,7 +411,7 @@ pub(super) async fn drill(
         if !rehearsal.passed {
             exit = ProgramExitCode::Failed;
         }
-        printer.report("drill", &rehearsal, &receipts::drill(&rehearsal))
+        printer.report("drill", &rehearsal, &command_receipts::drill(&rehearsal))
     };
 
     let backend = if options.real_backend {

@@ -5,6 +5,7 @@
 
 mod args;
 mod backup_command;
+mod command_receipts;
 mod confirm;
 #[cfg(feature = "sqlite")]
 mod demo;
@@ -18,7 +19,6 @@ mod man_pages;
 mod message;
 mod page;
 mod progress;
-mod receipts;
 mod replay_command;
 mod replication_commands;
 mod restore;

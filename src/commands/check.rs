@@ -3,7 +3,7 @@
 //! One error does not hide another: after an error, `check` continues with every other check that is still possible.
 
 use driftless_core::endpoint::{
-    BackendInspector, ItemSizeLimitProbe, SchemaSyncScope, SinkEndpoint, SourceEndpoint,
+    BackendInspector, ItemSizeLimitProbe, OpenedSink, OpenedSource, SchemaSyncScope,
 };
 use driftless_core::error::{Error, ErrorKind, Result};
 use driftless_core::live_cluster_guard::LiveClusterGuard as _;
@@ -11,7 +11,7 @@ use driftless_core::model::{
     CheckFinding, DataLayout, FindingSeverity, OwnerId, PipelineRecord, TopicPartition,
 };
 use driftless_core::page_reader::any_row;
-use driftless_core::store::RowStore;
+use driftless_core::row_store::RowStore;
 use driftless_core::telemetry::wait_registry::waiting;
 use driftless_engine::preflight::{self, preflight_refusals};
 
@@ -473,7 +473,7 @@ impl FindingCollector {
     }
 
     /// Checks that the source can report its head and its tables.
-    async fn check_source(&mut self, source: &SourceEndpoint, layout: DataLayout) {
+    async fn check_source(&mut self, source: &OpenedSource, layout: DataLayout) {
         self.check_side("src", &*source.inspector).await;
         if !self.has_no_errors("src") {
             return;
@@ -507,7 +507,7 @@ impl FindingCollector {
     }
 
     /// Reports what `run` will do to the data in a destination that has no record of this pipeline.
-    async fn check_contents(&mut self, sink: &SinkEndpoint, pipeline: &PipelineConfig) {
+    async fn check_contents(&mut self, sink: &OpenedSink, pipeline: &PipelineConfig) {
         // This finding is only for `snapshot: diff` without `force`. If neither key is set, `run` refuses a destination
         // that holds data.
         if pipeline.force

@@ -158,7 +158,7 @@ pub(crate) fn policies(configs: &[&Config]) -> Result<Vec<IamPolicyReport>> {
 /// # Errors
 /// Config, if a pipeline cannot be opened or reversed.
 pub(crate) fn terraform_variables(config: &Config) -> Result<Option<Value>> {
-    use driftless_objects::settings::{ObjectEndpointSettings, ObjectLocation};
+    use driftless_objects::config_keys::{ObjectEndpointSettings, ObjectLocation};
 
     let bucket = |side: &ObjectEndpointSettings| match &side.location {
         ObjectLocation::S3(s3) if s3.endpoint.is_none() => Some(json!({

@@ -5,8 +5,8 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
 use driftless_core::error::{Error, Result};
+use driftless_objects::config_keys::ObjectEndpointSettings;
 use driftless_objects::object_layout::ObjectLayout;
-use driftless_objects::settings::ObjectEndpointSettings;
 use driftless_teleport::init::{InitOutput, InitRequest, configuration};
 
 use crate::config;

@@ -6,13 +6,13 @@ use std::sync::Arc;
 
 use driftless_backup::{BackupContentKind, BackupRepository, BackupVerifyReport};
 use driftless_core::convert::AuditEventCodec;
-use driftless_core::endpoint::{EndpointSettings, SinkEndpoint};
+use driftless_core::endpoint::{EndpointSettings, OpenedSink};
 use driftless_core::error::Result;
 use driftless_core::model::{
     ChangeBatch, ChangeOp, LaneClaim, OwnerId, PipelineId, RowChange, StoredPipelineSettings,
 };
 use driftless_core::timing_settings::wall_clock;
-use driftless_objects::settings::ObjectEndpointSettings as ObjectSettings;
+use driftless_objects::config_keys::ObjectEndpointSettings as ObjectSettings;
 use serde::Serialize;
 
 use crate::backup::backup_history;
@@ -92,7 +92,7 @@ impl MemberRestoreTarget {
     }
 }
 
-fn open_log(config: &Config, name: &str, dst: &Arc<dyn EndpointSettings>) -> Result<SinkEndpoint> {
+fn open_log(config: &Config, name: &str, dst: &Arc<dyn EndpointSettings>) -> Result<OpenedSink> {
     config.open_sink(&PipelineConfig::new(
         name,
         backup_history::encoding_of(&**dst),
@@ -144,7 +144,7 @@ async fn restore_events(
 
 /// Adds events to an audit log. The first version of each stays.
 struct AuditEventWriter {
-    endpoint: SinkEndpoint,
+    endpoint: OpenedSink,
     encoder: Arc<dyn AuditEventCodec>,
     claim: LaneClaim,
     lane: LaneWriter,

@@ -10,7 +10,7 @@ use driftless_core::model::{
     BrakeHold, ChangeBatch, ChangeOp, Checkpoint, ConsentScope, DamageAcceptance, DetectedDamage,
     HeldDamageBacklog, RowChange, commit_time,
 };
-use driftless_core::store::RowStore;
+use driftless_core::row_store::RowStore;
 use driftless_engine::damage_brake::DamageBrake;
 use driftless_engine::phase::brake_hold::{census, removals};
 use driftless_engine::status_reason::{LostItemCount, StatusReason};

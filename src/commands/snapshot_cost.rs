@@ -8,7 +8,7 @@ use driftless_core::endpoint::ItemSizeLimitProbe;
 use driftless_core::error::Result;
 use driftless_core::model::{CheckFinding, RowChange, shown};
 use driftless_core::page_reader::{self, PageReader};
-use driftless_core::store::RowStore;
+use driftless_core::row_store::RowStore;
 use driftless_core::timing_settings::wall_clock;
 use driftless_teleport::filter::item_classes::{self, ItemClass};
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
@@ -132,7 +132,7 @@ fn checkpoint_units(route: &OpenPipeline, lanes: u16, rate: f64, are_written: bo
 
 /// The heartbeats of a cluster, which are nearly all of its changes.
 #[derive(Default)]
-struct HeartbeatWriteLoad {
+struct HeartbeatWriteRate {
     items: usize,
     /// Writes a second.
     rate: f64,
@@ -140,7 +140,7 @@ struct HeartbeatWriteLoad {
     units: f64,
 }
 
-impl HeartbeatWriteLoad {
+impl HeartbeatWriteRate {
     /// Adds the items of one kind, each with its expiry in nanoseconds and its write units. All get the same time to live,
     /// so their expiries are spread over the time between two heartbeats.
     fn add(mut self, mut items: Vec<(i128, u64)>) -> Self {
@@ -164,7 +164,7 @@ impl HeartbeatWriteLoad {
 }
 
 /// Reads the source's heartbeats, also those that the pipeline leaves out.
-async fn heartbeats(route: &OpenPipeline) -> Result<HeartbeatWriteLoad> {
+async fn heartbeats(route: &OpenPipeline) -> Result<HeartbeatWriteRate> {
     let write_units = route
         .sink
         .capacity
@@ -176,10 +176,10 @@ async fn heartbeats(route: &OpenPipeline) -> Result<HeartbeatWriteLoad> {
         write_units,
         &route.source.topic,
     ) else {
-        return Ok(HeartbeatWriteLoad::default());
+        return Ok(HeartbeatWriteRate::default());
     };
     let Some(whole) = store.ranges(1).await?.pop() else {
-        return Ok(HeartbeatWriteLoad::default());
+        return Ok(HeartbeatWriteRate::default());
     };
 
     let part = |prefix: &str| whole.part(prefix.as_bytes(), format!("{prefix}\x7f").as_bytes());
@@ -211,7 +211,7 @@ async fn heartbeats(route: &OpenPipeline) -> Result<HeartbeatWriteLoad> {
     stream::iter(parts)
         .map(read)
         .buffer_unordered(8)
-        .try_fold(HeartbeatWriteLoad::default(), async |load, items| {
+        .try_fold(HeartbeatWriteRate::default(), async |load, items| {
             Ok(load.add(items))
         })
         .await

@@ -7,8 +7,8 @@ use driftless_core::convert::column_reader::{ColumnType, ItemColumns, TableColum
 use driftless_core::convert::debezium_envelope::DebeziumEnvelopeWriter;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{ChangeBatch, ChangeOp, DatasetKind, RowChange, UnixMicros};
+use driftless_core::row_store::RowStore;
 use driftless_core::source::{ChangeObserver, PollingCaptureProfile, Source};
-use driftless_core::store::RowStore;
 use driftless_teleport::filter::item_classes::{self, ItemClass};
 use driftless_teleport::resource_name;
 use serde_json::Value;

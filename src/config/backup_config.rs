@@ -9,8 +9,8 @@ use driftless_core::error::{Error, Result};
 use driftless_core::model::DatasetKind;
 use driftless_core::yaml::ConfigSection;
 use driftless_lifecycle::ConfiguredSite;
+use driftless_objects::config_keys::ObjectEndpointSettings;
 use driftless_objects::object_layout::ObjectLayout;
-use driftless_objects::settings::ObjectEndpointSettings;
 
 use crate::config::{
     AnyPipeline, Config, DestinationSettingsField, JournalEnablement, PipelineConfig,

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use driftless_core::error::{Error, Result};
 use driftless_core::yaml::ConfigSection;
+use driftless_objects::config_keys::{ObjectEndpointSettings, TYPE};
 use driftless_objects::object_layout::ObjectLayout;
-use driftless_objects::settings::{ObjectEndpointSettings, TYPE};
 
 use crate::config::backup_config::ObjectPipelineEndpoints;
 use crate::config::pipeline_config::{PipelineConfig, read_name, read_parallel};

@@ -1,7 +1,7 @@
 //! Opens the sides and the backup that a configuration names. Connects to nothing.
 
 use driftless_backup::BackupRepository;
-use driftless_core::endpoint::{PipelineOptions, SinkEndpoint, SourceEndpoint};
+use driftless_core::endpoint::{OpenedSink, OpenedSource, PipelineOptions};
 use driftless_core::error::Result;
 
 use crate::config::{BackupConfig, Config, DestinationSettingsField, PipelineConfig};
@@ -14,7 +14,7 @@ impl Config {
     pub fn open_source(
         &self,
         pipeline: &PipelineConfig<impl DestinationSettingsField>,
-    ) -> Result<SourceEndpoint> {
+    ) -> Result<OpenedSource> {
         pipeline
             .src
             .open_source(&pipeline_options(self, pipeline, pipeline.reader.as_str()))
@@ -24,14 +24,14 @@ impl Config {
     ///
     /// # Errors
     /// Config if the settings of `dst` are wrong.
-    pub fn open_sink(&self, pipeline: &PipelineConfig) -> Result<SinkEndpoint> {
+    pub fn open_sink(&self, pipeline: &PipelineConfig) -> Result<OpenedSink> {
         pipeline
             .dst
             .open_sink(&pipeline_options(self, pipeline, &pipeline.name))
     }
 
     /// Opens the source of a pipeline as a destination, as the reversed pipeline would.
-    pub(crate) fn open_source_as_sink(&self, pipeline: &PipelineConfig) -> Result<SinkEndpoint> {
+    pub(crate) fn open_source_as_sink(&self, pipeline: &PipelineConfig) -> Result<OpenedSink> {
         let options = pipeline_options(self, pipeline, &pipeline.name);
         pipeline.src.open_sink(&PipelineOptions {
             source: &*pipeline.dst,
@@ -44,7 +44,7 @@ impl Config {
     pub(crate) fn open_source_in_place(
         &self,
         pipeline: &PipelineConfig<impl DestinationSettingsField>,
-    ) -> Result<SinkEndpoint> {
+    ) -> Result<OpenedSink> {
         pipeline
             .src
             .open_sink(&pipeline_options(self, pipeline, &pipeline.name))

@@ -5,8 +5,7 @@ use std::sync::Arc;
 
 use driftless_core::convert::{ItemBodyEditor, ItemCodec};
 use driftless_core::endpoint::{
-    BackendRegistration, EndpointSettings, PipelineOptions, SinkEndpoint, SourceEndpoint,
-    settings_of,
+    BackendRegistration, EndpointSettings, OpenedSink, OpenedSource, PipelineOptions, settings_of,
 };
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{
@@ -99,14 +98,14 @@ impl EndpointSettings for UnreadableSource {
         None
     }
 
-    fn open_source(&self, _: &PipelineOptions<'_>) -> Result<SourceEndpoint> {
-        Ok(SourceEndpoint::lost(format!(
+    fn open_source(&self, _: &PipelineOptions<'_>) -> Result<OpenedSource> {
+        Ok(OpenedSource::lost(format!(
             "{} at an unknown address",
             self.backend()
         )))
     }
 
-    fn open_sink(&self, _: &PipelineOptions<'_>) -> Result<SinkEndpoint> {
+    fn open_sink(&self, _: &PipelineOptions<'_>) -> Result<OpenedSink> {
         Err(Error::config(&self.why))
     }
 }

@@ -7,8 +7,8 @@ use driftless_core::telemetry::wait_registry::waiting;
 use driftless_core::timing_settings::wall_clock;
 use driftless_engine::engine_status::PipelinePhase;
 use driftless_engine::status_reason::StatusReason;
+use driftless_objects::object_storage::ObjectSkipReason;
 use driftless_objects::object_sync_verdict::ObjectSyncMode;
-use driftless_objects::store::ObjectSkipReason;
 use driftless_objects::sync_pass::ObjectSyncCounts;
 use jiff::Timestamp;
 

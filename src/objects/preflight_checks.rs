@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{CheckFinding, FindingSeverity};
+use driftless_objects::config_keys::{ObjectEndpointSettings, ObjectLocation};
 use driftless_objects::object_layout::ObjectLayout;
+use driftless_objects::object_storage::find;
 use driftless_objects::object_sync_verdict::ObjectSyncMode;
 use driftless_objects::object_transfer::requests;
-use driftless_objects::settings::{ObjectEndpointSettings, ObjectLocation};
-use driftless_objects::store::find;
 use driftless_objects::sync_pass::ObjectSyncCounts;
 
 use crate::objects::{OpenObjectPipeline, warnings};

@@ -7,7 +7,7 @@ use std::time::Instant;
 
 use driftless_core::convert::ItemBodyEditor;
 use driftless_core::model::TopicPartition;
-use driftless_core::store::RowStore;
+use driftless_core::row_store::RowStore;
 use driftless_core::telemetry::{names, timestamp_seconds};
 use driftless_engine::engine_status::PipelinePhase;
 use driftless_teleport::cluster_summary::{self, ClusterSummary};

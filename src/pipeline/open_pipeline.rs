@@ -7,15 +7,15 @@ use std::sync::Arc;
 
 use driftless_core::append_only_policy::AppendOnlyPolicy;
 use driftless_core::convert::{ItemCodec, RowConverter};
-use driftless_core::endpoint::{EndpointSettings, SinkEndpoint, SourceEndpoint, are_mirrored};
+use driftless_core::endpoint::{EndpointSettings, OpenedSink, OpenedSource, are_mirrored};
 use driftless_core::error::{Error, ErrorKind, Result};
 use driftless_core::model::{
     ChangeBatch, ChangeEdit, DataLayout, EventRetention, PipelineId, PipelineRecord,
     StoredPipelineSettings, TopicPartition, UnixMicros, UnverifiedData,
 };
+use driftless_core::row_store::RowStore;
 use driftless_core::row_transform::RowTransform;
 use driftless_core::source::Source;
-use driftless_core::store::RowStore;
 use driftless_core::timing_settings::TimingSettings;
 use driftless_engine::replication_mode::ReplicationMode;
 use driftless_lifecycle::TimelineId;
@@ -46,9 +46,9 @@ pub(crate) struct OpenPipeline {
     /// The pipeline's configuration.
     pub pipeline: PipelineConfig,
     /// The source of the changes.
-    pub source: SourceEndpoint,
+    pub source: OpenedSource,
     /// The destination of the changes.
-    pub sink: SinkEndpoint,
+    pub sink: OpenedSink,
     /// Why the pipeline may write to its destination.
     pub permit: DestinationWritePermit,
     /// Whether a copy may end the promotion of its destination.
@@ -188,7 +188,7 @@ impl OpenPipeline {
     pub(crate) fn between(
         config: &Config,
         pipeline: &PipelineConfig,
-        source: SourceEndpoint,
+        source: OpenedSource,
     ) -> Result<Self> {
         if conversion(pipeline)?.is_some() {
             return Err(Error::config(format!(
@@ -222,7 +222,7 @@ impl OpenPipeline {
     fn converted(
         config: &Config,
         pipeline: &PipelineConfig,
-        mut source: SourceEndpoint,
+        mut source: OpenedSource,
         conversion: Option<Arc<AuditEventConverter>>,
     ) -> Result<Self> {
         let mut sink = config

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{BackendItem, JournalReplayRange, commit_time};
-use driftless_core::store::RowStore as _;
+use driftless_core::row_store::RowStore as _;
 use driftless_journal::pitr::{
     RecoveryPoint, ReplaySource, ReplaySpanSummary, ReplaySpeed, SnapshotStore, base, survey,
 };

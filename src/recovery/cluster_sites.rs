@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use driftless_core::control_record::ControlRecordStore;
 use driftless_core::convert::ItemCodec;
-use driftless_core::endpoint::SinkEndpoint;
+use driftless_core::endpoint::OpenedSink;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{DataLayout, PipelineId, TopicPartition};
 use driftless_core::timing_settings::TimingSettings;
@@ -31,7 +31,7 @@ pub(crate) struct ClusterSites {
 #[derive(Clone)]
 pub(crate) struct SiteBackend {
     /// Opened as a destination, without filters.
-    pub endpoint: SinkEndpoint,
+    pub endpoint: OpenedSink,
     /// Set if it holds a cluster's state.
     pub(super) codec: Option<Arc<dyn ItemCodec>>,
     /// The pipelines that write there while it is the replica: one, or one for each partition.

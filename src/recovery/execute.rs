@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use driftless_core::control_record::{CaptureOwnerLease, ControlRecord};
-use driftless_core::endpoint::SinkEndpoint;
+use driftless_core::endpoint::OpenedSink;
 use driftless_core::error::{Error, ErrorKind, Result};
 use driftless_core::failpoint;
 use driftless_core::model::{LaneClaim, LaneRecord, OwnerId, PipelineId, PipelineRecord};
@@ -222,7 +222,7 @@ impl ClusterSites {
 /// Claims every lane of a pipeline, so that no earlier process can commit any more. Returns the pipeline's record, or
 /// `None` if there is none. No new claim is needed if the last one has `own_epoch`, under which this process has run.
 pub(crate) async fn fence(
-    destination: &SinkEndpoint,
+    destination: &OpenedSink,
     id: &PipelineId,
     owner: &OwnerId,
     own_epoch: Option<u64>,
@@ -259,7 +259,7 @@ pub(crate) async fn fence(
 /// Removes a pipeline's record and its hold from the destination. Needs no claim if the caller has
 /// just `fenced` it. Retries if another process claims the pipeline at the same time.
 pub(crate) async fn release(
-    destination: &SinkEndpoint,
+    destination: &OpenedSink,
     id: &PipelineId,
     owner: &OwnerId,
     mut fenced: Option<PipelineRecord>,

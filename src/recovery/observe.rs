@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use driftless_backup::BackupEntryManifest;
 use driftless_core::control_record::{self, ControlRecord};
-use driftless_core::endpoint::SinkEndpoint;
+use driftless_core::endpoint::OpenedSink;
 use driftless_core::error::{Error, ErrorKind, Result};
 use driftless_core::model::{BrakeHold, DetectedDamage, OwnerId};
 use driftless_core::page_reader::any_row;
 use driftless_lifecycle::{
-    AdvisedCommand, BySite, ClusterObservation, ClusterTopology, ConfiguredSite, LifecycleCommand,
+    AdvisedCommand, BySite, ClusterTopology, ConfiguredSite, LifecycleCommand, ObservedSiteRecords,
     PrimaryClaim, Refusal, ReplicationDirection, SiteDataCondition, SiteRecord, SiteRecordReading,
     SiteRole, TimelineId, TopologyCertainty, TransitionAction, TransitionEvidence,
     TransitionOverrides, decide, resolve,
@@ -104,7 +104,7 @@ impl SiteQueryResult {
     }
 }
 
-async fn read(endpoint: &SinkEndpoint) -> Result<SiteQueryResult> {
+async fn read(endpoint: &OpenedSink) -> Result<SiteQueryResult> {
     let control = match &endpoint.control {
         Some(store) => ControlRecord::read(&**store).await?,
         None => ControlRecord::default(),
@@ -127,7 +127,7 @@ pub(super) fn reading_in(control: &ControlRecord) -> Result<SiteRecordReading> {
 }
 
 /// Returns the record of a backend that need not be a site of this file.
-pub(crate) async fn own_record(endpoint: &SinkEndpoint) -> Result<Option<SiteRecord>> {
+pub(crate) async fn own_record(endpoint: &OpenedSink) -> Result<Option<SiteRecord>> {
     Ok(read(endpoint).await?.reading.record().cloned())
 }
 
@@ -276,7 +276,7 @@ impl ClusterSites {
         );
 
         let readings = BySite::from_fn(|site| answers[site].reading.clone());
-        let topology = resolve(ClusterObservation {
+        let topology = resolve(ObservedSiteRecords {
             pair: self.pair.clone(),
             readings,
             witnesses,

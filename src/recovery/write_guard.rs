@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use driftless_core::batch_pool::BatchPool;
-use driftless_core::endpoint::SinkEndpoint;
+use driftless_core::endpoint::OpenedSink;
 use driftless_core::error::{Error, ErrorKind, Result};
 use driftless_core::failpoint;
 use driftless_core::live_cluster_guard::{CheckpointEdit, LiveClusterGuard};
@@ -28,7 +28,7 @@ pub(crate) enum DestinationWritePermit {
     /// The destination is this site, and must be the replica.
     Replica(Arc<ClusterSites>, ConfiguredSite),
     /// It gets a past state, and must be no primary.
-    NoPrimary(Box<SinkEndpoint>),
+    NoPrimary(Box<OpenedSink>),
     /// The command has had its decision, or the destination can never be a primary.
     Granted,
 }

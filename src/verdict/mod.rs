@@ -1,6 +1,6 @@
 //! The one answer to "is the cluster protected?". `status`, the page, the metrics and `notify` all show it.
 
-mod safeguards;
+mod pipeline_safeguards;
 #[cfg(test)]
 mod tests;
 mod verdict_rules;
@@ -11,7 +11,7 @@ use driftless_core::error::RemedyCommand;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
-pub(crate) use safeguards::{DestinationRole, PipelineSafeguards};
+pub(crate) use pipeline_safeguards::{DestinationRole, PipelineSafeguards};
 pub(crate) use verdict_rules::{LOOK, OLD_BACKUP, judge};
 
 /// Whether a cluster is protected, and if not, why and what helps. No text has a key, a value or a password.

@@ -8,7 +8,7 @@ use jiff::SignedDuration;
 
 use super::ConcernKind::*;
 use super::ProtectionLevel::{Degraded, Protected, Unknown, Unprotected};
-use super::safeguards::DestinationRole;
+use super::pipeline_safeguards::DestinationRole;
 use super::*;
 use crate::pipeline::live_status::BackupStatus;
 use crate::pipeline::pipeline_status::{PipelineState, PipelineStatus};

@@ -8,7 +8,7 @@ use driftless_core::model::{BrakeHold, TopicPartition};
 use driftless_engine::status_reason::StatusReason;
 use jiff::Timestamp;
 
-use super::safeguards::DestinationRole;
+use super::pipeline_safeguards::DestinationRole;
 use super::{
     ConcernKind, CopyKind, PipelineSafeguards, ProtectionConcern, ProtectionLevel,
     ProtectionVerdict, RecoverableCopy, span,

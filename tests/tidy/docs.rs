@@ -190,7 +190,7 @@ fn configuration_keys() -> BTreeSet<(String, String)> {
     let mut keys = BTreeSet::new();
     let settings = files(&["crates"], ".rs")
         .into_iter()
-        .filter(|file| file.path.ends_with("/settings.rs") && !file.path.contains("simulator"));
+        .filter(|file| file.path.ends_with("/config_keys.rs"));
     for file in files(&["src/config", "crates/core/src/yaml"], ".rs")
         .into_iter()
         .chain(settings)

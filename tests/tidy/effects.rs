@@ -32,6 +32,7 @@ const PURE_NAMES: &[&str] = &[
     "audit_codec.rs",
     "column_reader.rs",
     "convert.rs",
+    "item_codec.rs",
     "key_codec.rs",
     "row_body.rs",
     "table_definition.rs",
@@ -222,7 +223,7 @@ const SPAWNERS: &[(&str, &str)] = &[
         "a file is watched, which blocks",
     ),
     (
-        "crates/sqlite/src/writer.rs",
+        "crates/sqlite/src/lane_writer.rs",
         "a connection that writes lives on one thread",
     ),
     (
@@ -250,7 +251,7 @@ const SPAWNERS: &[(&str, &str)] = &[
         "the calls of librdkafka block",
     ),
     (
-        "crates/etcd/src/writer.rs",
+        "crates/etcd/src/lane_writer.rs",
         "repairs leases beside the commits",
     ),
     (
@@ -258,11 +259,11 @@ const SPAWNERS: &[(&str, &str)] = &[
         "a connection is driven beside its users",
     ),
     (
-        "crates/postgres/src/writer.rs",
+        "crates/postgres/src/lane_writer.rs",
         "commits of a lane continue after their caller has returned",
     ),
     (
-        "crates/postgres/src/writer/statement_pipeline.rs",
+        "crates/postgres/src/lane_writer/statement_pipeline.rs",
         "an answer is read while the next statement is sent",
     ),
     (

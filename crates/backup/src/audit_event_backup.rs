@@ -12,7 +12,7 @@ use driftless_core::convert::AuditEventCodec;
 use driftless_core::error::Result;
 use driftless_core::model::{ChangeBatch, ChangeOp, RowChange};
 use driftless_core::page_reader::{PageReader, each_row};
-use driftless_core::store::RowStore;
+use driftless_core::row_store::RowStore;
 use driftless_journal::pitr::EmptyStore;
 use driftless_journal::relay::blocking;
 use driftless_journal::{

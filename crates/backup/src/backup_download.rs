@@ -14,7 +14,7 @@ use driftless_journal::{
     JournalOptions, JournalWriter, LocalJournalDisk, SnapshotTableCoverage, TableDifferences,
 };
 use driftless_lifecycle::TimelineId;
-use driftless_objects::store::ListedObject;
+use driftless_objects::object_storage::ListedObject;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use jiff::{SignedDuration, Timestamp};
 use tempfile::TempDir;

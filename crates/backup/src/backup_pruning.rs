@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use driftless_core::error::{Error, Result};
 use driftless_lifecycle::TimelineId;
-use driftless_objects::store::ListedObject;
+use driftless_objects::object_storage::ListedObject;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use jiff::Timestamp;
 use serde::Serialize;

@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use driftless_core::error::{Error, Result};
 use driftless_journal::relay::blocking;
+use driftless_objects::config_keys::{ObjectEndpointSettings, ObjectLocation};
 use driftless_objects::object_layout::ObjectLayout;
-use driftless_objects::settings::{ObjectEndpointSettings, ObjectLocation};
-use driftless_objects::store::{
+use driftless_objects::object_storage::{
     ListedObject, ObjectAttributes, ObjectSkipReason, ObjectStorage, find,
 };
 use futures_util::stream::{self, BoxStream};

@@ -7,11 +7,11 @@ use driftless_core::error::{Error, Result};
 use driftless_core::model::{ChangeBatch, RowChange, commit_time};
 use driftless_core::page_reader::PageReader;
 use driftless_core::page_reader::any_row;
-use driftless_core::store::RowStore;
+use driftless_core::row_store::RowStore;
 use driftless_journal::JournalItemReader;
 use driftless_journal::relay::blocking;
 use driftless_lifecycle::{PrimaryClaim, Timeline};
-use driftless_objects::store::find;
+use driftless_objects::object_storage::find;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use jiff::Timestamp;
 use tokio::sync::mpsc;
@@ -537,8 +537,8 @@ async fn scan(store: &dyn RowStore, parts: mpsc::Sender<Vec<ChangeBatch>>) -> Re
 
 #[cfg(test)]
 mod tests {
+    use driftless_objects::config_keys::ObjectEndpointSettings;
     use driftless_objects::object_layout::ObjectLayout;
-    use driftless_objects::settings::ObjectEndpointSettings;
     use serde_json::json;
 
     use super::super::{BackupKeyring, RestoreWindow, RestoreWindowTolerance};

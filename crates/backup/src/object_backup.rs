@@ -16,7 +16,7 @@ use std::sync::Arc;
 use driftless_core::error::{Error, ErrorKind, Result};
 use driftless_journal::relay::blocking;
 use driftless_objects::object_layout::{ObjectLayout, is_portable};
-use driftless_objects::store::{
+use driftless_objects::object_storage::{
     ListedObject, ObjectAttributes, ObjectSkipReason, ObjectStorage, ResumableMultipartUpload,
 };
 use futures_util::stream::{self, BoxStream};

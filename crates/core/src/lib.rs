@@ -1,11 +1,11 @@
 //! The data types and contracts that all crates of driftless share. It uses none of them.
 //!
-//! Start with [`source`], [`sink`] and [`store`]: a backend implements these contracts, and the engine calls them.
+//! Start with [`source`], [`sink`] and [`row_store`]: a backend implements these contracts, and the engine calls them.
 //!
 //! | modules | what |
 //! |---|---|
 //! | [`model`], [`error`], [`timing_settings`] | plain values: batches, checkpoints, claims; the one error type; periods and limits |
-//! | [`source`], [`sink`], [`store`], [`convert`], [`row_transform`], [`live_cluster_guard`], [`batch_pool`] | the contracts between the engine and a backend |
+//! | [`source`], [`sink`], [`row_store`], [`convert`], [`row_transform`], [`live_cluster_guard`], [`batch_pool`] | the contracts between the engine and a backend |
 //! | [`endpoint`], [`yaml`] | how a backend reads its settings, and opens a source or a destination |
 //! | [`lane_ownership`], [`control_record`] | who owns a pipeline, which commit comes next, and which side is live: the rules of all sinks |
 //! | [`conditional_sink`], [`background_stream`], [`page_reader`], [`polling_source`], [`backoff`], [`encryption_key`], [`tls_verification`] | parts that several crates would otherwise repeat |
@@ -29,11 +29,11 @@ pub mod live_cluster_guard;
 pub mod model;
 pub mod page_reader;
 pub mod polling_source;
+pub mod row_store;
 pub mod row_transform;
 pub mod sink;
 pub mod source;
 mod steady_clock;
-pub mod store;
 pub mod symlink_safe_path;
 pub mod telemetry;
 pub mod timing_settings;

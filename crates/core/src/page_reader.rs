@@ -8,7 +8,7 @@ use crate::error::Result;
 use crate::model::{
     ChangeBatch, PartitionId, Position, PositionDerivation, RowChange, SourceTable,
 };
-use crate::store::{RowStore, ScanRange};
+use crate::row_store::{RowStore, ScanRange};
 
 /// Reads the pages of one range, one after the other.
 pub struct PageReader<'a> {

@@ -11,8 +11,8 @@ use crate::error::{Error, Result};
 use crate::model::{
     ChangeBatch, ChangeEdit, Checkpoint, Position, SourceTable, TopicPartition, UnixMicros,
 };
+use crate::row_store::{RowStore, ScanRange, TableFingerprint};
 use crate::source::{BoxedFuture, ChangeObserver, ChangeStream, PollingCaptureProfile, Source};
-use crate::store::{RowStore, ScanRange, TableFingerprint};
 
 /// LIMIT: if a transform leaves out every row of a page, the scan reads at least this many bytes for the next page.
 const PAGE_BYTES: usize = 256 << 10;

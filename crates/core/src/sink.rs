@@ -10,8 +10,8 @@ use crate::model::{
     ChangeSelection, CheckFinding, LaneClaim, LaneCommit, LaneRecord, PipelineId, PipelineRecord,
     SourceTable,
 };
+use crate::row_store::RowStore;
 use crate::source::BoxedFuture;
-use crate::store::RowStore;
 
 /// The limits of one commit in a sink. The engine reads them once for each claim of a pipeline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

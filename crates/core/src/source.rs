@@ -30,7 +30,7 @@ pub trait Source: Send + Sync {
 
     /// Pins the source: reads its head, and makes the source keep its history after that head. A database creates the
     /// publication and the slot if they are missing or unusable. The setting `manage` can forbid that. On return, the
-    /// source's [`crate::store::RowStore`] shows everything up to the pin. [`Source::tail`] brings everything after it.
+    /// source's [`crate::row_store::RowStore`] shows everything up to the pin. [`Source::tail`] brings everything after it.
     fn snapshot_position(&self) -> BoxedFuture<'_, Checkpoint>;
 
     /// Pins the source again, for a stream that was pinned before. Works like [`Source::snapshot_position`], but leaves

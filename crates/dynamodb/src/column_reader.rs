@@ -77,7 +77,7 @@ impl ColumnReader for DynamoColumnReader {
     }
 
     fn fill(&self, _: RowChange<'_>, _: RowChange<'_>, _: &mut Vec<u8>) -> Result<bool> {
-        Err(super::convert::no_patches())
+        Err(super::item_codec::no_patches())
     }
 }
 

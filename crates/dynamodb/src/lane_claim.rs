@@ -23,9 +23,9 @@ use crate::checkpoint_records::{
 use crate::conditional_update::ConditionalUpdate;
 use crate::connect::{DynamoTableClient, is_transient};
 use crate::errors::{DynamoErrorCause, cause, of_cause, of_reason};
+use crate::lane_writer::DynamoLaneWriter;
 use crate::read_checkpoints;
 use crate::transaction_builder::incomplete;
-use crate::writer::DynamoLaneWriter;
 
 /// Claims a lane. Returns `None` if another process has changed a record since it was read. `table_id` is the id of the
 /// data table. If a removed pipeline has left its reservation of the data table behind, `holder` names that pipeline.
@@ -86,7 +86,7 @@ pub(crate) async fn claim(
             .unwrap_or_default();
     }
     let record = lane.record();
-    let positions = super::writer::CommittedPositions::of(&record, &lane);
+    let positions = super::lane_writer::CommittedPositions::of(&record, &lane);
     Ok(Some(ClaimedLane {
         record,
         positions,

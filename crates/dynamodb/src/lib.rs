@@ -2,18 +2,18 @@
 //!
 //! | file | what |
 //! |---|---|
-//! | `settings`, `options` | reads the configuration; the options of one table |
+//! | `config_keys`, `options` | reads the configuration; the options of one table |
 //! | `canonical_number`, `row_body` | one text for each number, one encoding for each item; pure |
 //! | `teleport_item`, `audit_codec` | Teleport's item in a body; Teleport's audit event in an item; pure |
 //! | `key_codec`, `table_definition` | converts keys; describes a table so that another one like it can be created; pure |
 //! | `errors` | translates every error of the client |
 //! | `connect`, `request_address`, `rate_limit` | region, credentials, the client; where requests go; their rate limit |
 //! | `describe_table`, `create_tables` | reads the description of a table; creates missing tables at a destination |
-//! | `read_items`, `range_split`, `store` | reads the present state: pages, single keys, ranges |
+//! | `read_items`, `range_split`, `row_reader` | reads the present state: pages, single keys, ranges |
 //! | `source`, `stream` | the control side of a source; reads the changes of its table |
 //! | `checkpoint_records` | the stream records at a destination; pure |
 //! | `sink`, `lane_claim`, `read_checkpoints`, `conditional_update` | the control side of a destination: claim, inspect, heartbeat, forget |
-//! | `writer`, `transaction_builder` | sends a lane's commits, one transaction each; converts changes into actions (pure) |
+//! | `lane_writer`, `transaction_builder` | sends a lane's commits, one transaction each; converts changes into actions (pure) |
 //! | `preflight_checks`, `capacity_units`, `iam_policy` | finds problems; what writing costs; what a policy must allow (the last two pure) |
 //!
 //! driftless only reads a source. The one exception: with `manage.stream`, it may turn on the table's stream.
@@ -27,16 +27,18 @@ mod capacity_units;
 mod checkpoint_records;
 mod column_reader;
 mod conditional_update;
+mod config_keys;
 mod connect;
-mod convert;
 mod cost_estimate;
 mod create_tables;
 mod describe_table;
-mod endpoint;
 mod errors;
 mod iam_policy;
+mod item_codec;
 mod key_codec;
 mod lane_claim;
+mod lane_writer;
+mod open_backend;
 mod options;
 mod permission_check;
 mod preflight_checks;
@@ -46,19 +48,17 @@ mod read_checkpoints;
 mod read_items;
 mod request_address;
 mod row_body;
+mod row_reader;
 mod scratch_store;
 mod server_clock;
-mod settings;
 mod sink;
 mod source;
-mod store;
 mod stream;
 mod table_definition;
 mod table_protection;
 pub mod teleport_item;
 mod transaction_builder;
 mod write_budget;
-mod writer;
 
 use std::sync::Arc;
 
@@ -66,9 +66,9 @@ pub use connect::DynamoTableClient;
 use driftless_core::endpoint::BackendRegistration;
 use driftless_core::model::BackendName;
 pub use options::{DynamoCaptureSetting, DynamoOptions, DynamoPipelineSide};
+pub use row_reader::DynamoStore;
 pub use sink::DynamoSink;
 pub use source::DynamoSource;
-pub use store::DynamoStore;
 pub use stream::shard_offset::is_ahead_without_record;
 
 /// The name of this backend.
@@ -78,8 +78,8 @@ pub const BACKEND: BackendName = BackendName("dynamodb");
 pub const REGISTRATION: BackendRegistration = BackendRegistration {
     backend: BACKEND,
     aliases: &[],
-    read: settings::read,
-    codec: |_| Ok(Arc::new(convert::DynamoItemCodec)),
-    raw: Some(|_| Arc::new(convert::RawDynamoConverter::default())),
+    read: config_keys::read,
+    codec: |_| Ok(Arc::new(item_codec::DynamoItemCodec)),
+    raw: Some(|_| Arc::new(item_codec::RawDynamoConverter::default())),
     events: Some(|| Ok(Arc::new(audit_codec::DynamoAuditCodec::new()?))),
 };

@@ -8,7 +8,7 @@ use crate::describe_table::{DynamoTableDescription, describe, expiry};
 use crate::options::{DynamoCaptureSetting, DynamoOptions, DynamoPipelineSide};
 use crate::range_split::MAX_KEYS;
 use crate::read_items::DynamoItemReader;
-use crate::store::refuse_unless_teleport;
+use crate::row_reader::refuse_unless_teleport;
 use crate::stream::{
     DynamoStreamsClient, {self},
 };

@@ -23,9 +23,9 @@ use parking_lot::Mutex;
 use crate::checkpoint_records::DynamoLedgerFields;
 use crate::connect::DynamoTableClient;
 use crate::describe_table::describe;
+use crate::lane_writer::DynamoLaneWriter;
 use crate::table_definition::DynamoTableDefinition;
 use crate::transaction_builder::ACTIONS;
-use crate::writer::DynamoLaneWriter;
 use crate::{create_tables, lane_claim, read_checkpoints};
 /// How many actions of each transaction are reserved for writing position slots, see [`super::checkpoint_records`]. One is enough,
 /// because the lane's own item holds the positions that are not in a slot yet.
@@ -93,7 +93,7 @@ impl DynamoDestinationTables {
             return Ok(String::new());
         };
         if !self.is_raw() {
-            super::store::refuse_unless_teleport(self.access.table(), &found)?;
+            super::row_reader::refuse_unless_teleport(self.access.table(), &found)?;
         }
         Ok(found.id)
     }

@@ -12,9 +12,9 @@ use driftless_core::live_cluster_guard::LiveClusterGuard;
 use driftless_core::model::{
     BrakeHold, ChangeBatch, OwnerId, PipelineId, StoredPipelineSettings, UnixMicros,
 };
+use driftless_core::row_store::RowStore;
 use driftless_core::sink::Sink;
 use driftless_core::source::{BoxedFuture, CaptureMethod, PollingCaptureProfile, Source};
-use driftless_core::store::RowStore;
 use driftless_core::timing_settings::TimingSettings;
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;

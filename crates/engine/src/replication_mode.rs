@@ -1,7 +1,7 @@
 //! What a pipeline makes of the rows that are already in the sink.
 
 use driftless_core::error::Result;
-use driftless_core::store::{RowStore, ScanRange};
+use driftless_core::row_store::{RowStore, ScanRange};
 
 /// How the source's rows relate to those of the sink.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -8,8 +8,8 @@ use driftless_core::source::BoxedFuture;
 use etcd_client::{DeleteOptions, GetOptions, Txn, TxnOp};
 use serde_json::Value;
 
+use crate::config_keys::EtcdSettings;
 use crate::connect::RecentEtcdConnection;
-use crate::settings::EtcdSettings;
 use crate::{EtcdCluster, checkpoint_records};
 
 /// The keys of `storage:` with which an auth server logs in.

@@ -28,11 +28,11 @@ use crate::checkpoint_records::{
 };
 use crate::connect::EtcdCluster;
 use crate::key_codec::{EtcdKeyCodec, overlap, span};
+use crate::lane_writer::EtcdLaneWriter;
 use crate::lease_grants::LeaseGrantCache;
 use crate::lease_repair::LeaseRepairRaftTerm;
 use crate::read_rows::ranges;
 use crate::transaction_limits::{MeasuredTransactionLimits, limits};
-use crate::writer::EtcdLaneWriter;
 
 /// The control side of a destination: one prefix of a cluster.
 pub type EtcdSink = ConditionalSink<EtcdDestinationPrefix>;

@@ -2,10 +2,10 @@
 //!
 //! | file | what |
 //! |---|---|
-//! | `settings` | reads the configuration; opens a side, and checks it |
+//! | `config_keys` | reads the configuration; opens a side, and checks it |
 //! | `audit_codec` | lines as events; pure |
 //! | `log_folder` | lists the files, and reads their lines |
-//! | `store`, `log_line_index` | reads all lines; finds the line of an event |
+//! | `row_reader`, `log_line_index` | reads all lines; finds the line of an event |
 //! | `source` | follows the files as they grow |
 //! | `sink` | appends to files of its own, and keeps the records of pipelines |
 //!
@@ -15,26 +15,26 @@
 #![warn(unreachable_pub)]
 
 mod audit_codec;
-mod endpoint;
+mod config_keys;
 mod log_folder;
 mod log_line_index;
-mod settings;
+mod open_backend;
+mod row_reader;
 mod sink;
 mod source;
-mod store;
 
 use std::sync::Arc;
 
+pub use config_keys::LogFolderOptions;
 use driftless_core::endpoint::BackendRegistration;
 use driftless_core::error::Error;
 use driftless_core::model::BackendName;
-pub use settings::LogFolderOptions;
 
 /// What a program needs to offer this backend.
 pub const REGISTRATION: BackendRegistration = BackendRegistration {
     backend: BackendName("files"),
     aliases: &["file"],
-    read: settings::read,
+    read: config_keys::read,
     codec: |_| {
         Err(Error::config(
             "cannot read a cluster's state: log files hold only audit events",

@@ -28,7 +28,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::audit_codec;
 use crate::log_folder::{OWN, blocking, end_of_lines, failed};
-use crate::store::AuditLogFileStore;
+use crate::row_reader::AuditLogFileStore;
 
 // Plain files, because Teleport's search fails if it cannot open a subfolder.
 const RECORDS: &str = ".driftless.json";

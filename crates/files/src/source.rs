@@ -22,7 +22,7 @@ use tokio::sync::mpsc::Sender;
 
 use crate::audit_codec;
 use crate::log_folder::{self, AuditLogFile, blocking, end_of_lines, fingerprint};
-use crate::store::AuditLogFileStore;
+use crate::row_reader::AuditLogFileStore;
 
 /// A point between two lines of a series.
 #[derive(Clone, Copy)]

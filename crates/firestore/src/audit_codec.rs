@@ -12,7 +12,7 @@ use driftless_core::model::{AuditEvent, RowChange, SourceTable, UnixMicros};
 use uuid::Uuid;
 
 use crate::api::value::ValueType::{IntegerValue, StringValue};
-use crate::convert::no_patches;
+use crate::item_codec::no_patches;
 use crate::row_body::{CREATED, FirestoreDocumentFields, KIND, LARGEST, SECOND};
 
 /// For an event outside a session, Teleport stores a random UUID here, and driftless the event's id.

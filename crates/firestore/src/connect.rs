@@ -19,9 +19,9 @@ use crate::api::firestore_client::FirestoreClient;
 use crate::api::precondition::ConditionType;
 use crate::api::structured_aggregation_query::{Aggregation, aggregation};
 use crate::api::{self, Document, Write};
+use crate::config_keys::{FirestoreOptions, RECORDS};
 use crate::query_builder::FirestoreQuery;
 use crate::row_body::{FirestoreDocumentFields, micros, timestamp};
-use crate::settings::{FirestoreOptions, RECORDS};
 
 const SERVICE: &str = "https://firestore.googleapis.com";
 /// LIMIT: bytes in flight on one connection. It exceeds what all its calls may hold, 2 MiB each, so that a query which

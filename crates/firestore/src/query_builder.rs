@@ -8,8 +8,8 @@ use crate::api::structured_query::{
 };
 use crate::api::value::ValueType::{self, IntegerValue, StringValue};
 use crate::api::{Cursor, StructuredQuery, Value};
+use crate::config_keys::FirestoreOptions;
 use crate::row_body::{CREATED, KEY};
-use crate::settings::FirestoreOptions;
 
 /// The field that stands for a document's name.
 pub(crate) const NAME: &str = "__name__";

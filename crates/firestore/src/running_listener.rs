@@ -22,6 +22,7 @@ use crate::api::structured_query::field_filter::Operator;
 use crate::api::target::{DocumentsTarget, QueryTarget, ResumeType, TargetType, query_target};
 use crate::api::value::ValueType::IntegerValue;
 use crate::api::{Document, ListenRequest, Target};
+use crate::config_keys::FirestoreOptions;
 use crate::connect::FirestoreCollectionClient;
 use crate::listen_state_machine::{
     ConsistentChangeSet, DocumentBody, DocumentUpdate, ENTRY_BYTES, ListenConsistentPoint,
@@ -29,7 +30,6 @@ use crate::listen_state_machine::{
 };
 use crate::query_builder::FirestoreQuery;
 use crate::row_body::{CREATED, SECOND, id_of, micros};
-use crate::settings::FirestoreOptions;
 
 /// LIMIT: how far back driftless reads a document. Firestore allows an hour.
 pub(crate) const PAST: UnixMicros = 50 * 60 * SECOND;

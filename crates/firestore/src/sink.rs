@@ -28,11 +28,11 @@ use prost_types::Timestamp;
 
 use crate::api::value::ValueType::StringValue;
 use crate::api::{Document, Write};
+use crate::config_keys::RECORDS;
 use crate::connect::{FirestoreCollectionClient, delete, if_unchanged, patch, put};
+use crate::lane_writer::{self, CLAIM, EPOCH, FirestoreLaneWriter, NUMBER, counter};
 use crate::query_builder::FirestoreQuery;
 use crate::row_body::{FirestoreDocumentFields, timestamp};
-use crate::settings::RECORDS;
-use crate::writer::{self, CLAIM, EPOCH, FirestoreLaneWriter, NUMBER, counter};
 
 /// LIMIT: a commit has at most 500 writes, one of them the lane's. With names and keys, it stays below the 4 MiB that
 /// the emulator takes. The next commit needs the update time from the answer.
@@ -172,7 +172,7 @@ impl CheckpointStore for FirestoreCheckpointStore {
             else {
                 continue;
             };
-            *found = writer::decode(&stored.0)?;
+            *found = lane_writer::decode(&stored.0)?;
             let keepalive =
                 keepalive.filter(|keepalive| keepalive.0.integer(EPOCH) == stored.0.integer(EPOCH));
             found.keepalive = keepalive
@@ -237,7 +237,7 @@ impl CheckpointStore for FirestoreCheckpointStore {
         // Without a precondition and without its progress, so that a busy owner neither delays the claim nor loses a commit.
         let progress = takeover
             .creates
-            .then(|| writer::progress(takeover.lane.number, &takeover.lane.checkpoint));
+            .then(|| lane_writer::progress(takeover.lane.number, &takeover.lane.checkpoint));
         let owned = progress
             .unwrap_or_default()
             .with(CLAIM, StringValue(id.clone()))

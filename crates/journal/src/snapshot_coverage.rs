@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use driftless_core::error::Result;
-use driftless_core::store::TableFingerprint;
+use driftless_core::row_store::TableFingerprint;
 use serde::{Deserialize, Serialize};
 
 use crate::record_codec::{kind, put, put_texts, take, take_texts};

@@ -12,7 +12,7 @@ use driftless_core::model::PipelineId;
 use serde_json::{Value, json};
 
 use crate::capture_state::{RecordSequenceNumber, STATE, TopicCaptureState};
-use crate::convert;
+use crate::item_codec;
 use crate::record_format::{KafkaRecordHeader, KafkaRecordOperation};
 use crate::record_seal::{RecordSealer, TopicEncryptionKeys};
 
@@ -71,7 +71,7 @@ fn change_of(header: &KafkaRecordHeader<'_>, value: &[u8]) -> Value {
         return json!({ "key": key });
     };
 
-    let item = convert::item(body).unwrap();
+    let item = item_codec::item(body).unwrap();
     json!({
         "key": key,
         "value": BASE64_STANDARD.encode(item.value),

@@ -10,7 +10,7 @@ use memchr::memmem;
 
 use crate::capture_state::{self, PartitionPosition, RecordSequenceNumber, TopicCaptureState};
 use crate::connect::KafkaConnectionSettings;
-use crate::convert;
+use crate::item_codec;
 use crate::partition_handle::PartitionHandle;
 use crate::record_format::{KafkaRecordFormat, KafkaRecordHeader, TableRecordEncoder};
 use crate::record_seal::{RecordAddress, TopicEncryptionKeys, UnsealedRecord};
@@ -146,7 +146,7 @@ fn unsealed<'a>(header: &'a [u8], value: &'a [u8]) -> Option<UnsealedRecord<'a>>
 
 /// Writes an item as a record again, and reads it back.
 fn check_round_trip(row: RowChange<'_>) -> Result<()> {
-    let columns = Arc::new(ItemColumns(convert::item));
+    let columns = Arc::new(ItemColumns(item_codec::item));
     let table = columns.describe(row.table)?;
     let encoder = TableRecordEncoder::new(
         KafkaRecordFormat::Json,

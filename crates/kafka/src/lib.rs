@@ -6,16 +6,16 @@
 //!
 //! | file | what |
 //! |---|---|
-//! | `settings`, `endpoint` | reads the configuration; opens a side |
+//! | `config_keys`, `open_backend` | reads the configuration; opens a side |
 //! | `connect` | creates the clients of librdkafka, and translates their errors |
 //! | `topic_admin` | creates topics, and checks their settings |
 //! | `capture_state` | the capture's state, and positions; pure |
-//! | `record_format`, `convert` | a change as a record; Teleport's items as bodies; pure |
+//! | `record_format`, `item_codec` | a change as a record; Teleport's items as bodies; pure |
 //! | `record_seal` | authenticates and encrypts a record; pure |
 //! | `row_integrity` | proves that a partition has exactly the rows that the capture wrote |
 //! | `topic::partition_reader`, `topic` | reads partitions up to an offset; reads the newest state |
-//! | `row_index`, `temporary_database`, `store` | the newest row of each key, in a temporary file, for copies and comparisons |
-//! | `sink`, `writer` | the capture: claims the topic, and writes one transaction for each commit |
+//! | `row_index`, `temporary_database`, `row_reader` | the newest row of each key, in a temporary file, for copies and comparisons |
+//! | `sink`, `lane_writer` | the capture: claims the topic, and writes one transaction for each commit |
 //! | `source`, `topic::consumer_group` | an applier: follows one partition; learns from the consumer group which partitions to follow |
 //!
 //! Decision 0025 says why it is built this way.
@@ -24,27 +24,27 @@
 #![warn(unreachable_pub)]
 
 mod capture_state;
+mod config_keys;
 mod connect;
-mod convert;
-mod endpoint;
 #[cfg(test)]
 mod fixture_tests;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzzing;
+mod item_codec;
+mod lane_writer;
+mod open_backend;
 mod partition_handle;
 mod record_format;
 mod record_seal;
 mod row_index;
 mod row_integrity;
-mod settings;
+mod row_reader;
 mod sink;
 mod source;
-mod store;
 mod temporary_database;
 mod topic;
 mod topic_admin;
 mod transactional_producer;
-mod writer;
 
 use std::sync::Arc;
 
@@ -58,8 +58,8 @@ pub const BACKEND: BackendName = BackendName("kafka");
 pub const REGISTRATION: BackendRegistration = BackendRegistration {
     backend: BACKEND,
     aliases: &[],
-    read: settings::read,
-    codec: |_| Ok(Arc::new(convert::KafkaItemCodec)),
+    read: config_keys::read,
+    codec: |_| Ok(Arc::new(item_codec::KafkaItemCodec)),
     // Raw bodies in a topic keep the encoding of the original source, so the converter of that backend applies.
     raw: None,
     events: None,

@@ -20,7 +20,7 @@ use memchr::memmem;
 use serde_json::{Value, json};
 
 use crate::capture_state::TableId;
-use crate::convert;
+use crate::item_codec;
 
 /// The name of the header that driftless adds to each record, as a C string for librdkafka.
 pub(crate) const C_HEADER: &CStr = c"__driftless";
@@ -278,7 +278,7 @@ impl TableRecordEncoder {
             .map_err(|_| Error::bug("cannot write the value of a record"))?;
         Ok(match row.op {
             ChangeOp::Put if self.is_item => KafkaRecordOperation::Item {
-                prefix: &row.body[..convert::prefix(row.body)?.1],
+                prefix: &row.body[..item_codec::prefix(row.body)?.1],
                 start,
                 end,
             },
@@ -451,7 +451,7 @@ mod tests {
     /// Returns the key, the value and the header of the record for an item without expiry and revision.
     fn record(format: KafkaRecordFormat, op: ChangeOp, key: &[u8], value: &[u8]) -> [Vec<u8>; 3] {
         let table = Arc::default();
-        let columns = Arc::new(ItemColumns(convert::item));
+        let columns = Arc::new(ItemColumns(item_codec::item));
         let described = columns.describe(&table).unwrap();
         let encoder =
             TableRecordEncoder::new(format, columns, &described, true, ("etcd", "teleport"));
@@ -508,7 +508,7 @@ mod tests {
                     let [_, written, header] = record(format, op, &key, &value);
                     let header = KafkaRecordHeader::decode(&header).unwrap();
     let mut scratch = Vec::new();
-                    let read = header.body(&written, &mut scratch).unwrap().map(|body| convert::item(body).unwrap().value);
+                    let read = header.body(&written, &mut scratch).unwrap().map(|body| item_codec::item(body).unwrap().value);
                     prop_assert_eq!((header.key, read), (&key[..], (op == ChangeOp::Put).then(|| value.clone())));
                 }
             }
@@ -516,7 +516,7 @@ mod tests {
             #[test]
             fn no_bytes_cause_a_panic(header: Vec<u8>, value: Vec<u8>) {
                 if let Ok(header) = KafkaRecordHeader::decode(&header) {
-                    drop(header.body(&value, &mut Vec::new()).map(|body| body.map(convert::item)));
+                    drop(header.body(&value, &mut Vec::new()).map(|body| body.map(item_codec::item)));
                 }
             }
         }

@@ -24,13 +24,13 @@ use tokio::runtime::Handle;
 use crate::capture_state::{
     PartitionPosition, RecordSequenceNumber, TableId, TopicCaptureState, TopicOwnerRecord, table_id,
 };
+use crate::lane_writer::KafkaWriter;
 use crate::row_index::{IndexedRowFile, TopicRowIndex};
 use crate::topic::{KafkaTopic, TopicCaptureMetadata};
 use crate::topic_admin::{
     TopicAdmin, {self},
 };
 use crate::transactional_producer::TransactionalProducer;
-use crate::writer::KafkaWriter;
 
 /// LIMIT: the most changes and bytes in one transaction. The limits are high, because each transaction waits for three
 /// round trips.

@@ -27,7 +27,7 @@ use crate::topic::partition_reader::{
     PartitionPollResult, PartitionReader, {self},
 };
 use crate::topic::{KafkaTopic, TopicCaptureMetadata};
-use crate::{connect, store};
+use crate::{connect, row_reader};
 
 /// How long the tail's thread waits for a record before it checks whether the engine has dropped the tail.
 const POLL_TIMEOUT: Duration = Duration::from_millis(100);
@@ -146,7 +146,7 @@ impl PartitionFollower {
         let id = state.partition(partition.index);
         let sent = from.get(&id).clone();
         let log_position = PartitionPosition::of(&sent).ok_or_else(|| replaced(topic))?;
-        let tables = store::tables(topic, &mut metadata)?;
+        let tables = row_reader::tables(topic, &mut metadata)?;
         let prepared = tables
             .iter()
             .map(|table| &*table.name)

@@ -6,7 +6,7 @@ use driftless_core::model::{BrakeHold, ConsentScope, HeldDamageBacklog, versione
 use jiff::Timestamp;
 
 use crate::{
-    BySite, ClusterObservation, ClusterTopology, ConfiguredSite, LifecycleCommand,
+    BySite, ClusterTopology, ConfiguredSite, LifecycleCommand, ObservedSiteRecords,
     SiteDataCondition, SitePair, SiteRecord, SiteRecordReading, TimelineId, TimelineTree,
     TransitionAction, TransitionEvidence, TransitionOverrides, decide, resolve,
 };
@@ -39,7 +39,7 @@ pub fn site_records(input: &[u8]) -> Result<()> {
             .next()
             .map_or(SiteRecordReading::Unreachable, Into::into)
     });
-    let topology = resolve(ClusterObservation {
+    let topology = resolve(ObservedSiteRecords {
         pair: SitePair {
             pipeline: "state".to_owned(),
             addresses: BySite::from_fn(|site| format!("sqlite /{site}")),

@@ -23,7 +23,7 @@ pub use self::site_identity::{BySite, ConfiguredSite, SitePair, SiteReference};
 pub use self::timeline::{Timeline, TimelineFork, TimelineForkCause, TimelineId};
 pub use self::timeline_ancestry::{TimelineName, TimelineSpan, TimelineTree};
 pub use self::topology::{
-    ClusterObservation, ClusterTopology, ReplicationDirection, SiteRecordReading,
+    ClusterTopology, ObservedSiteRecords, ReplicationDirection, SiteRecordReading,
     TopologyCertainty, resolve,
 };
 pub use self::transition::{

@@ -43,7 +43,7 @@ impl From<Option<SiteRecord>> for SiteRecordReading {
 
 /// All that one process has learned of a cluster's sites.
 #[derive(Clone, Debug)]
-pub struct ClusterObservation {
+pub struct ObservedSiteRecords {
     /// The sites, as its file names them.
     pub pair: SitePair,
     /// Their answers.
@@ -100,8 +100,8 @@ pub struct ClusterTopology {
 }
 
 /// Finds the timelines that no other supersedes, and their primaries.
-pub fn resolve(observation: ClusterObservation) -> ClusterTopology {
-    let ClusterObservation {
+pub fn resolve(observation: ObservedSiteRecords) -> ClusterTopology {
+    let ObservedSiteRecords {
         pair,
         readings,
         mut witnesses,
@@ -262,7 +262,7 @@ impl ClusterTopology {
     pub fn with(&self, site: ConfiguredSite, reading: SiteRecordReading) -> Self {
         let mut readings = self.readings.clone();
         readings[site] = reading;
-        resolve(ClusterObservation {
+        resolve(ObservedSiteRecords {
             pair: self.pair.clone(),
             readings,
             witnesses: [&self.known[..], &self.dismissed].concat(),
@@ -420,7 +420,7 @@ mod tests {
             src: SiteRecordReading::Unreachable,
             dst: Some(replica).into(),
         };
-        let topology = resolve(ClusterObservation {
+        let topology = resolve(ObservedSiteRecords {
             pair,
             readings,
             witnesses: Vec::new(),

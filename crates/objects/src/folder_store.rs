@@ -23,7 +23,7 @@ use rustix::fs::{Access, OFlags, XattrFlags};
 use uuid::Uuid;
 
 use crate::object_layout::{OVERWRITABLE, ObjectLayout, SUMMARY, UNFINISHED};
-use crate::store::{
+use crate::object_storage::{
     CONFLICT, ListedObject, ObjectAttributes, ObjectSkipReason, ObjectStorage,
     ResumableMultipartUpload,
 };

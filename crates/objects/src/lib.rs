@@ -6,7 +6,7 @@
 //! Invariant: driftless never removes an object that the destination had, and replaces only those that Teleport itself
 //! overwrites, by a later version. So any number of passes may run at once, or end at any moment.
 //!
-//! Read the files in this order: `store.rs` is the contract, `listing_merge.rs` pairs two listings, `sync_pass.rs` goes through the
+//! Read the files in this order: `object_storage.rs` is the contract, `listing_merge.rs` pairs two listings, `sync_pass.rs` goes through the
 //! pairs, `object_sync_verdict.rs` decides about one, and `object_transfer.rs` copies one object.
 //!
 //! Of driftless, this crate uses only `driftless-core` and `driftless-aws`.
@@ -14,21 +14,21 @@
 
 #[cfg(feature = "buckets")]
 pub mod bucket;
+pub mod config_keys;
 pub mod folder_store;
 pub mod listing_merge;
 pub mod object_layout;
+pub mod object_storage;
 pub mod object_sync_verdict;
 pub mod object_transfer;
-pub mod settings;
-pub mod store;
 pub mod sync_pass;
 
 use std::sync::Arc;
 
 use driftless_core::error::Result;
 
-use self::settings::{ObjectEndpointSettings, ObjectLocation};
-use self::store::ObjectStorage;
+use self::config_keys::{ObjectEndpointSettings, ObjectLocation};
+use self::object_storage::ObjectStorage;
 
 /// Opens one side of a pipeline. Connects to nothing.
 ///

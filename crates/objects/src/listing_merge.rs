@@ -7,7 +7,7 @@ use futures_util::stream::{BoxStream, Fuse};
 use futures_util::{StreamExt as _, TryStreamExt as _};
 
 use crate::object_layout::ObjectLayout;
-use crate::store::ListedObject;
+use crate::object_storage::ListedObject;
 
 /// An object of the source, with the destination's object of the same name.
 pub type ObjectPair = (ListedObject, Option<ListedObject>);

@@ -7,8 +7,8 @@ use driftless_core::error::{Error, ErrorKind, Result};
 use jiff::{SignedDuration, Timestamp};
 
 use crate::object_layout::is_portable;
+use crate::object_storage::{ARCHIVED, CONFLICT, ListedObject, ObjectSkipReason, find};
 use crate::object_transfer::{ObjectCopier, TransferFailure};
-use crate::store::{ARCHIVED, CONFLICT, ListedObject, ObjectSkipReason, find};
 
 /// LIMIT: by how much the times of two stores may mislead: their clocks differ, and a copy is written after it was read.
 /// Also how long [`ObjectSyncVerdictCache`] are kept.

@@ -22,8 +22,10 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::Instant;
 
 use crate::object_layout::ObjectLayout;
+use crate::object_storage::{
+    ListedObject, ObjectAttributes, ObjectStorage, ResumableMultipartUpload, find,
+};
 use crate::object_sync_verdict::{ObjectSyncVerdict, ObjectSyncVerdictCache};
-use crate::store::{ListedObject, ObjectAttributes, ObjectStorage, ResumableMultipartUpload, find};
 
 /// Size of a part in bytes. S3 and GCS need at least 5 MiB.
 const PART_SIZE: u64 = 8 << 20;

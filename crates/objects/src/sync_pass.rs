@@ -11,9 +11,9 @@ use jiff::Timestamp;
 use tokio::task::JoinSet;
 
 use crate::listing_merge::pairs;
+use crate::object_storage::{ListedObject, ObjectSkipReason};
 use crate::object_sync_verdict::{ObjectSyncMode, ObjectSyncVerdict};
 use crate::object_transfer::ObjectCopier;
-use crate::store::{ListedObject, ObjectSkipReason};
 
 /// LIMIT: after this many failures in a row, a pass asks whether a side is down.
 const MAX_FAILURES: u64 = 32;

@@ -123,7 +123,7 @@ impl ColumnReader for PostgresColumnReader {
     }
 
     fn fill(&self, older: RowChange<'_>, patch: RowChange<'_>, out: &mut Vec<u8>) -> Result<bool> {
-        super::convert::fill(&self.0, older, patch, out)
+        super::item_codec::fill(&self.0, older, patch, out)
     }
 }
 

@@ -2,11 +2,11 @@
 //!
 //! No module imports one of an earlier step in this list.
 //!
-//! 1. `settings` reads the configuration, and `endpoint` opens a side with it.
-//! 2. [`sink`] receives a stream, through one `writer` per lane. A lane gets a fixed share of the keys. [`store`] reads
+//! 1. `config_keys` reads the configuration, and `open_backend` opens a side with it.
+//! 2. [`sink`] receives a stream, through one `lane_writer` per lane. A lane gets a fixed share of the keys. [`row_reader`] reads
 //!    the rows that exist. `source` opens the [`stream`], which follows the changes. [`preflight_checks`] tells the operator what is
 //!    wrong. `scratch_store` makes the databases of drills.
-//! 3. `column_reader` shows rows as JSON. `convert` converts Teleport's items, and `audit_codec` the rows of its audit log.
+//! 3. `column_reader` shows rows as JSON. `item_codec` converts Teleport's items, and `audit_codec` the rows of its audit log.
 //! 4. [`raw`] holds what only arbitrary schemas need, such as a copy of the schema, new columns and sequences.
 //! 5. [`checkpoint_records`] holds driftless' own records in a `destination`.
 //! 6. [`admin`] manages the replication slot and the publication. It finds the head (the end of the server's log), and
@@ -26,30 +26,30 @@ pub mod catalog;
 pub mod checkpoint_records;
 mod column_arrays;
 mod column_reader;
+mod config_keys;
 pub mod connect;
-mod convert;
 mod destination;
-mod endpoint;
 pub mod errors;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzzing;
+mod item_codec;
 pub mod kv_row;
+mod lane_writer;
+mod open_backend;
 mod options;
 pub mod preflight_checks;
 pub mod raw;
 pub mod row_body;
+pub mod row_reader;
 mod scratch_store;
 pub mod session;
-mod settings;
 pub mod sink;
 mod source;
 mod sql_name;
-pub mod store;
 pub mod stream;
 pub mod table_definition;
 mod table_fingerprint;
 pub mod wire;
-mod writer;
 
 use std::sync::Arc;
 
@@ -69,8 +69,8 @@ pub const BACKEND: BackendName = BackendName("postgresql");
 pub const REGISTRATION: BackendRegistration = BackendRegistration {
     backend: BACKEND,
     aliases: &["postgres"],
-    read: settings::read,
-    codec: |_| Ok(Arc::new(convert::PostgresItemCodec::new()?)),
-    raw: Some(|_| Arc::new(convert::RawPostgresConverter::default())),
+    read: config_keys::read,
+    codec: |_| Ok(Arc::new(item_codec::PostgresItemCodec::new()?)),
+    raw: Some(|_| Arc::new(item_codec::RawPostgresConverter::default())),
     events: Some(|| Ok(Arc::new(audit_codec::PostgresAuditCodec::new()))),
 };

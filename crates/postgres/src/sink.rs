@@ -7,8 +7,8 @@
 
 pub(crate) mod build_tables;
 pub mod forget_pipeline;
-pub(crate) mod keepalive;
 pub(crate) mod lane_claim;
+pub(crate) mod lane_keepalive;
 pub mod sink_preflight;
 mod table_compatibility;
 pub mod teleport_tables;
@@ -20,15 +20,15 @@ use driftless_core::error::Result;
 use driftless_core::model::{
     CheckFinding, LaneClaim, LaneRecord, PipelineId, PipelineRecord, SourceTable,
 };
+use driftless_core::row_store::RowStore;
 use driftless_core::sink::{CommitLimits, Sink, SinkWriter};
 use driftless_core::source::BoxedFuture;
-use driftless_core::store::RowStore;
 
 use self::table_compatibility::UpcomingRowOrigin;
 use crate::destination::destination_session::refuse_standby;
 use crate::destination::{DestinationDatabase, lock_waits};
+use crate::lane_writer::{PostgresWriter, commits_in_flight};
 use crate::raw::schema_follower::SchemaCopyingDestination;
-use crate::writer::{PostgresWriter, commits_in_flight};
 use crate::{PostgresOptions, checkpoint_records};
 
 /// LIMIT: changes in one commit. Each change needs some memory that [`BYTES`] does not count.
@@ -45,7 +45,7 @@ const MEMORY_SHARE: usize = 8;
 pub struct PostgresSink {
     destination: Arc<DestinationDatabase>,
     follower: Arc<SchemaCopyingDestination>,
-    keepalives: keepalive::KeepaliveSession,
+    keepalives: lane_keepalive::KeepaliveSession,
 }
 
 impl PostgresSink {
@@ -65,7 +65,7 @@ impl PostgresSink {
         Self {
             destination: Arc::clone(&follower.destination),
             follower,
-            keepalives: keepalive::KeepaliveSession::default(),
+            keepalives: lane_keepalive::KeepaliveSession::default(),
         }
     }
 

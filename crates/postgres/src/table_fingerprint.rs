@@ -122,7 +122,7 @@ fn precedes(first: u32, second: u32) -> bool {
 }
 
 /// Whether the stream contains every row change made between the fingerprints `before` and `now`, see
-/// [`driftless_core::store::TableFingerprint::is_continuous`].
+/// [`driftless_core::row_store::TableFingerprint::is_continuous`].
 pub(crate) fn is_gapless(before: &str, now: &str) -> bool {
     let differs = |letter: &str, differs: fn(&str, &str) -> bool| match (
         part(before, letter),

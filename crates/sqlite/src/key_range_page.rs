@@ -2,7 +2,7 @@
 
 use driftless_core::error::{Error, Result};
 use driftless_core::model::Position;
-use driftless_core::store::{ScanRange, bounds};
+use driftless_core::row_store::{ScanRange, bounds};
 
 use crate::errors::translate_error;
 use crate::file_reader::ReadTransaction;

@@ -9,38 +9,38 @@
 
 mod checkpoint_records;
 mod clock;
-mod convert;
+mod config_keys;
 mod create_tables;
-mod endpoint;
 mod errors;
 mod event_table;
 mod file_reader;
 mod file_watcher;
+mod item_codec;
 mod key_range_page;
+mod lane_writer;
 pub mod log_continuity;
+mod open_backend;
 mod options;
 mod path_check;
 mod polled_source;
 pub mod preflight_checks;
 pub mod row_body;
 mod row_buffer;
-mod settings;
+mod row_reader;
 mod sink;
 mod source;
-mod store;
 mod stream;
 pub mod time_format;
-mod writer;
 
 use std::sync::Arc;
 
 use driftless_core::endpoint::BackendRegistration;
 use driftless_core::model::BackendName;
-pub use endpoint::open_source;
+pub use open_backend::open_source;
 pub use options::{JournalMode, SqliteOptions, SqlitePipelineSide, SynchronousMode};
+pub use row_reader::SqliteStore;
 pub use sink::SqliteSink;
 pub use source::SqliteSource;
-pub use store::SqliteStore;
 
 /// The name of this backend.
 pub const BACKEND: BackendName = BackendName("sqlite");
@@ -49,8 +49,8 @@ pub const BACKEND: BackendName = BackendName("sqlite");
 pub const REGISTRATION: BackendRegistration = BackendRegistration {
     backend: BACKEND,
     aliases: &["dir"],
-    read: settings::read,
-    codec: |_| Ok(Arc::new(convert::SqliteItemCodec)),
+    read: config_keys::read,
+    codec: |_| Ok(Arc::new(item_codec::SqliteItemCodec)),
     raw: None,
     events: None,
 };

@@ -7,8 +7,8 @@ use std::time::Duration;
 use driftless_core::polling_source::{
     PolledStore, PollingInterval, PollingSource, StoreChangeProbe,
 };
+use driftless_core::row_store::RowStore;
 use driftless_core::source::BoxedFuture;
-use driftless_core::store::RowStore;
 
 use crate::file_reader::{SqliteFileReader, blocking};
 use crate::options::SqliteOptions;

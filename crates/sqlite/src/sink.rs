@@ -27,9 +27,9 @@ use rusqlite::{Connection, OptionalExtension as _, TransactionBehavior};
 
 use crate::errors::translate_error;
 use crate::file_reader::blocking;
+use crate::lane_writer::SqliteWriter;
 use crate::options::{JournalMode, SqliteOptions, SqlitePipelineSide};
 use crate::path_check::{connect, locate, locate_early};
-use crate::writer::SqliteWriter;
 use crate::{checkpoint_records, create_tables};
 
 /// One SQLite file as a destination.

@@ -10,7 +10,7 @@ use driftless_core::convert::ItemBodyEditor;
 use driftless_core::error::Result;
 use driftless_core::model::RowChange;
 use driftless_core::page_reader::PageReader;
-use driftless_core::store::{RowStore, ScanRange};
+use driftless_core::row_store::{RowStore, ScanRange};
 use futures_util::future::try_join_all;
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
 use serde::{Deserialize, Serialize};

@@ -19,8 +19,8 @@ use driftless_core::model::{
     PipelineRecord, Position, TopicPartition, UnixMicros, time,
 };
 use driftless_core::page_reader::PageReader;
+use driftless_core::row_store::{RowStore, ScanRange};
 use driftless_core::source::BoxedFuture;
-use driftless_core::store::{RowStore, ScanRange};
 use driftless_core::timing_settings::wall_clock;
 use parking_lot::{Mutex, MutexGuard};
 

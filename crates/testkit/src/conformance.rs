@@ -20,9 +20,9 @@ use driftless_core::model::{
     PartitionId, PipelineId, PipelineRecord, Position, PositionDerivation, SourceTable,
     StoredPipelineSettings,
 };
+use driftless_core::row_store::RowStore;
 use driftless_core::sink::{Sink, SinkWriter};
 use driftless_core::source::{ChangeStream, Source};
-use driftless_core::store::RowStore;
 
 use crate::until::PATIENCE;
 

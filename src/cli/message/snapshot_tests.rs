@@ -17,14 +17,14 @@ use jiff::Timestamp;
 use serde_json::json;
 
 use super::{COLUMNS, TerminalStyle, UserMessage, refusal};
-use crate::cli::{receipts, replay_command, restore, result_printer};
+use crate::cli::{command_receipts, replay_command, restore, result_printer};
 use crate::pipeline::command_reports::ReplayReport;
 use crate::pipeline::live_status::BackupStatus;
 use crate::pipeline::pipeline_status::ProcessStatus;
 use crate::verdict::{PipelineSafeguards, judge};
 use crate::{
     BrakeHoldPreview, CheckResult, FailbackReport, HeldChanges, OperatorStep, OverwrittenItems,
-    PipelineState, PipelineStatus, PromotedObjectCounts, PromotionReceipt, RestoreReport,
+    PipelineState, PipelineStatus, PromotionReceipt, ReplicaObjectCounts, RestoreReport,
     RunningClusterEvidence, SiteRestoreReport, SourceHealth, VerifyReport,
 };
 
@@ -289,7 +289,7 @@ fn promotions() -> [(&'static str, PromotionReceipt); 8] {
     };
     let recordings = PromotionReceipt {
         pipeline: "recordings".to_owned(),
-        objects: Some(PromotedObjectCounts::default()),
+        objects: Some(ReplicaObjectCounts::default()),
         ..lost.clone()
     };
 
@@ -347,16 +347,16 @@ fn receipts_of_a_failover() {
         },
     };
 
-    let promotions = promotions().map(|(title, one)| (title, receipts::promotion(&one)));
+    let promotions = promotions().map(|(title, one)| (title, command_receipts::promotion(&one)));
     let others = [
-        ("promote: the next steps", receipts::steps(&steps)),
-        ("promote --wait", receipts::confirmed(&confirmed)),
-        ("resume", receipts::hold_preview(&waiting)),
-        ("failback", receipts::failed_back(&failed_back)),
-        ("failback: the end", receipts::after_failback(true)),
+        ("promote: the next steps", command_receipts::steps(&steps)),
+        ("promote --wait", command_receipts::confirmed(&confirmed)),
+        ("resume", command_receipts::hold_preview(&waiting)),
+        ("failback", command_receipts::failed_back(&failed_back)),
+        ("failback: the end", command_receipts::after_failback(true)),
         (
             "failback: the end, back home",
-            receipts::after_failback(false),
+            command_receipts::after_failback(false),
         ),
     ];
     assert_snapshot(
@@ -438,7 +438,7 @@ fn receipts_of_a_drill() {
         ..passed.clone()
     };
 
-    let all = [passed, failed].map(|one| ("drill", receipts::drill(&one)));
+    let all = [passed, failed].map(|one| ("drill", command_receipts::drill(&one)));
     assert_snapshot("drill-receipts.txt", all);
 }
 

@@ -25,7 +25,7 @@ use crate::cli::history_source::OpenedHistorySource;
 use crate::cli::message::{TerminalColour, UserMessage};
 use crate::cli::replay_command::{PipelineJournals, each, histories};
 use crate::cli::result_printer::{ResultPrinter, counted, line, reach};
-use crate::cli::{receipts, signals};
+use crate::cli::{command_receipts, signals};
 use crate::commands::promote::operator_steps::{RestoredBackendRole, after_restore};
 use crate::commands::restore_site::{
     RestoreConsent, RestoreSource, SiteRestore, SiteRestoreReport,
@@ -117,7 +117,7 @@ pub(super) async fn run(
             role,
             rest.as_ref().and_then(RemainingRestoreParts::server),
         );
-        printer.say(&receipts::steps(&steps))?;
+        printer.say(&command_receipts::steps(&steps))?;
     }
     if let Some(rest) = rest {
         Box::pin(rest.finish(&restoration.stop)).await?;
@@ -477,7 +477,7 @@ fn restored(
         }
     }
 
-    message.append(receipts::rewind(rewind));
+    message.append(command_receipts::rewind(rewind));
     message
 }
 

@@ -8,8 +8,8 @@ use driftless_core::error::{Error, Result};
 use driftless_core::model::DatasetKind;
 use driftless_core::telemetry::wait_registry::waiting;
 use driftless_lifecycle::ConfiguredSite;
+use driftless_objects::config_keys::ObjectEndpointSettings as ObjectSettings;
 use driftless_objects::object_layout::ObjectLayout;
-use driftless_objects::settings::ObjectEndpointSettings as ObjectSettings;
 use driftless_teleport::init::{
     BackedUpTeleportConfig, RestoredStores, below, default_log_of, side_of,
 };

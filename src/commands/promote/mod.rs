@@ -54,7 +54,7 @@ use crate::recovery::observe::{ClusterView, CommandEvidence};
 pub use self::after_promotion::{PromotedDestinations, RunningClusterEvidence};
 pub use self::operator_steps::OperatorStep;
 pub use self::planned_failover::StopServers;
-pub use self::promotion_receipt::{PromotedObjectCounts, PromotionReceipt};
+pub use self::promotion_receipt::{PromotionReceipt, ReplicaObjectCounts};
 
 mod address_change_guard;
 mod after_promotion;

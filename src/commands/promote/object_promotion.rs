@@ -81,7 +81,7 @@ pub(crate) async fn promote(
     };
     receipt.last_change = complete.map(time);
     receipt.data_at_risk_seconds = complete.map(age);
-    receipt.objects = Some(promote::PromotedObjectCounts {
+    receipt.objects = Some(promote::ReplicaObjectCounts {
         uri: route.pipeline.dst.uri.clone(),
         count: is_whole.then(|| tally.listed.objects - known.left_out),
         left_out: known.left_out,

@@ -66,7 +66,7 @@ pub struct PromotionReceipt {
     pub contents: ClusterSummary,
     /// What the copy holds, if the pipeline copies objects.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub objects: Option<PromotedObjectCounts>,
+    pub objects: Option<ReplicaObjectCounts>,
     /// The keys of `storage:` that auth servers must change to use the replica, or null. Contains no password.
     pub storage: Value,
     /// What would stop the standby's auth servers or other clients, or make them harm the cluster.
@@ -191,7 +191,7 @@ impl PromotionReceipt {
 
 /// The objects in a copy.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct PromotedObjectCounts {
+pub struct ReplicaObjectCounts {
     /// The URI of the copy.
     pub uri: String,
     /// Number of the source's objects that the copy has, if `promote` has listed all of them; null otherwise.

@@ -10,7 +10,7 @@ use std::time::Instant;
 use driftless_core::error::Result;
 use driftless_core::model::{DatasetKind, Position};
 use driftless_core::page_reader::PageReader;
-use driftless_core::store::ScanRange;
+use driftless_core::row_store::ScanRange;
 use driftless_teleport::filter::item_classes::{self, ItemClass};
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
 use serde_json::Value;

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use driftless_core::endpoint::SinkEndpoint;
+use driftless_core::endpoint::OpenedSink;
 use driftless_core::error::Result;
 use driftless_core::live_cluster_guard::LiveClusterGuard;
 use driftless_core::model::{
@@ -143,7 +143,7 @@ impl HistoryWriteRun<'_> {
     ///
     /// # Errors
     /// Config, if there are such items.
-    pub(crate) async fn refuse_leftovers(&self, sink: &SinkEndpoint) -> Result<()> {
+    pub(crate) async fn refuse_leftovers(&self, sink: &OpenedSink) -> Result<()> {
         if self.configured.dst.layout() != DataLayout::Cluster {
             return Ok(());
         }

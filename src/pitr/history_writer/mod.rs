@@ -10,10 +10,10 @@ mod destination_guard;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use driftless_core::endpoint::SourceEndpoint;
+use driftless_core::endpoint::OpenedSource;
 use driftless_core::error::{Error, ErrorKind, Result};
 use driftless_core::model::{BackendItem, JournalReplayRange, PipelineId, SourceTable};
-use driftless_core::store::RowStore;
+use driftless_core::row_store::RowStore;
 use driftless_core::timing_settings::wall_clock;
 use driftless_engine::replication_mode::ReplicationMode;
 use driftless_journal::pitr::{RecoveryPoint, ReplaySource, ReplaySpan, ReplaySpeed, find_point};
@@ -219,7 +219,7 @@ impl<'c> HistoryWriteRun<'c> {
         let mut route = OpenPipeline::between(
             self.config,
             self.configured,
-            SourceEndpoint::new(place, past, store),
+            OpenedSource::new(place, past, store),
         )?;
         if !route.is_cluster() {
             route.sink.limit_to_tables(tables)?;

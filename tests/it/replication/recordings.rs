@@ -6,7 +6,7 @@ use std::os::unix::fs::{PermissionsExt as _, symlink};
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
-use driftless_objects::store::{ObjectAttributes, ResumableMultipartUpload};
+use driftless_objects::object_storage::{ObjectAttributes, ResumableMultipartUpload};
 use driftless_testkit::audit::{AuditBackend, TestAuditLog, event};
 use driftless_testkit::s3::{S3Server, assert_same, contents, odd_bucket, pipeline, session, site};
 use driftless_testkit::until::PATIENCE;

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use crate::convert::ItemSizeLimit;
 use crate::error::Result;
 use crate::model::{CheckFinding, Checkpoint, SourceTable, UnverifiedData};
+use crate::row_store::RowStore;
 use crate::source::BoxedFuture;
-use crate::store::RowStore;
 
 /// What a new connection has found out, and an open one cannot.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -5,13 +5,13 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 use super::DatabaseAdmin;
-use crate::endpoint::SinkEndpoint;
+use crate::endpoint::OpenedSink;
 use crate::error::Result;
 use crate::model::{ChangeBatch, Position, SourceTable};
+use crate::row_store::{RowStore, ScanRange};
 use crate::source::BoxedFuture;
-use crate::store::{RowStore, ScanRange};
 
-impl SinkEndpoint {
+impl OpenedSink {
     /// Makes a database read the tables that `source` lists at the time of each request.
     pub fn follow_tables_of(&mut self, source: &Arc<dyn RowStore>) {
         if let Some(database) = self.database.clone() {

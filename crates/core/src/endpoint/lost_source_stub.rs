@@ -6,15 +6,15 @@
 use std::sync::Arc;
 
 use crate::batch_pool::BatchPool;
-use crate::endpoint::{BackendInspector, SourceEndpoint};
+use crate::endpoint::{BackendInspector, OpenedSource};
 use crate::error::Error;
 use crate::model::{ChangeBatch, CheckFinding, Checkpoint, Position, SourceTable};
+use crate::row_store::{RowStore, ScanRange};
 use crate::source::{BoxedFuture, ChangeStream, Source};
-use crate::store::{RowStore, ScanRange};
 
 struct LostSourceStub;
 
-impl SourceEndpoint {
+impl OpenedSource {
     /// Makes every request to this source fail at once with a transient error.
     pub fn mark_lost(&mut self) {
         *self = Self::lost(self.place.clone());

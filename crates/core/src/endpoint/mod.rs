@@ -3,7 +3,7 @@
 //! To open a side, driftless parses its settings and looks at files, but does not connect. So driftless reports
 //! mistakes in the settings of either side before it connects to any store.
 //!
-//! [`EndpointSettings::open_source`] returns a [`SourceEndpoint`], and [`EndpointSettings::open_sink`] a [`SinkEndpoint`]. What only
+//! [`EndpointSettings::open_source`] returns a [`OpenedSource`], and [`EndpointSettings::open_sink`] a [`OpenedSink`]. What only
 //! some backends have is a capability with a type of its own, such as a [`ReplicationSlotAdmin`] or a [`DatabaseAdmin`].
 
 mod admin_capabilities;
@@ -33,14 +33,14 @@ pub use self::topic_endpoint::{CAPTURE_SILENCE, TopicReader, TopicWriter};
 use crate::control_record::ControlRecordStore;
 use crate::error::Result;
 use crate::model::SourceTable;
+use crate::row_store::RowStore;
 use crate::row_transform::{RowTransform, TransformedRows};
 use crate::sink::Sink;
 use crate::source::Source;
-use crate::store::RowStore;
 
 /// An opened source.
 #[derive(Clone)]
-pub struct SourceEndpoint {
+pub struct OpenedSource {
     /// The side's name in messages: its backend and its address or path, never a user or a password.
     pub place: String,
     /// Delivers the changes.
@@ -59,7 +59,7 @@ pub struct SourceEndpoint {
     pub topic: Option<Arc<dyn TopicReader>>,
 }
 
-impl SourceEndpoint {
+impl OpenedSource {
     /// Returns a source without further capabilities.
     pub fn new(place: String, source: Arc<dyn Source>, store: Arc<dyn RowStore>) -> Self {
         let followed = Arc::clone(&store);
@@ -87,7 +87,7 @@ impl SourceEndpoint {
 
 /// An opened destination.
 #[derive(Clone)]
-pub struct SinkEndpoint {
+pub struct OpenedSink {
     /// The side's name in messages: its backend and its address or path, never a user or a password.
     pub place: String,
     /// The table or key prefix that this side uses; empty if the backend does not divide a store that way.
@@ -116,7 +116,7 @@ pub struct SinkEndpoint {
     pub topic: Option<Arc<dyn TopicWriter>>,
 }
 
-impl SinkEndpoint {
+impl OpenedSink {
     /// Returns a destination without further capabilities.
     pub fn new(place: String, sink: Arc<dyn Sink>, store: Arc<dyn RowStore>) -> Self {
         Self {

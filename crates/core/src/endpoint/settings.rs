@@ -8,7 +8,7 @@ use std::sync::Arc;
 use serde_json::Value;
 
 use crate::convert::column_reader::ColumnReader;
-use crate::endpoint::{BackendRegistration, SinkEndpoint, SourceEndpoint};
+use crate::endpoint::{BackendRegistration, OpenedSink, OpenedSource};
 use crate::error::Result;
 use crate::model::{BackendName, DataLayout, DatasetKind, EventRetention, TopicPartition};
 
@@ -203,13 +203,13 @@ pub trait EndpointSettings: Any + fmt::Debug + Send + Sync {
     ///
     /// # Errors
     /// Config if the settings are wrong.
-    fn open_source(&self, pipeline: &PipelineOptions<'_>) -> Result<SourceEndpoint>;
+    fn open_source(&self, pipeline: &PipelineOptions<'_>) -> Result<OpenedSource>;
 
     /// Opens the side as a destination. Connects to nothing.
     ///
     /// # Errors
     /// Config if the settings are wrong.
-    fn open_sink(&self, pipeline: &PipelineOptions<'_>) -> Result<SinkEndpoint>;
+    fn open_sink(&self, pipeline: &PipelineOptions<'_>) -> Result<OpenedSink>;
 }
 
 /// Returns `settings` as the type `T` of one backend; `None` if they belong to another backend.

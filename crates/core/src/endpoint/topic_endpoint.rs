@@ -9,7 +9,7 @@ use tokio::sync::watch;
 
 use crate::error::Result;
 use crate::model::{PartitionAssignment, UnixMicros};
-use crate::store::RowStore;
+use crate::row_store::RowStore;
 
 /// LIMIT: microseconds without news after which a topic's capture counts as gone. It sends some every three seconds. The
 /// margin keeps clock skew between machines from appearing as lag.

@@ -25,11 +25,11 @@ use crate::model::{
     ChangeBatch, ChangeEdit, ChangeOp, Checkpoint, PartitionId, Position, PositionDerivation,
 };
 use crate::page_reader::PageReader;
+use crate::row_store::{RowStore, ScanRange};
 use crate::row_transform::{RowTransform, TransformedRows};
 use crate::source::{
     BoxedFuture, CaptureMethod, ChangeStream, CompletenessEvidence, PollingCaptureProfile, Source,
 };
-use crate::store::{RowStore, ScanRange};
 use crate::timing_settings::wall_clock;
 
 /// LIMIT: items of a store that is compared in passes. Each takes about 150 bytes of memory.

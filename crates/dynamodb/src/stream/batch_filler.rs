@@ -8,7 +8,7 @@ use aws_sdk_dynamodbstreams::types::Record;
 use driftless_core::batch_pool::BatchPool;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{ChangeBatch, Position, PositionDerivation, SourceTable};
-use driftless_core::store::RowStore as _;
+use driftless_core::row_store::RowStore as _;
 use tokio::sync::mpsc;
 
 use super::record_conversion;
@@ -17,7 +17,7 @@ use super::shard_offset::{
 };
 use super::snapshot_overlap::SnapshotOverlap;
 use crate::key_codec::DynamoKeyCodec;
-use crate::store::DynamoStore;
+use crate::row_reader::DynamoStore;
 
 /// Fills batches and sends them to the tail.
 pub(super) struct StreamBatchFiller {

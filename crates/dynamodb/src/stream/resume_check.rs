@@ -16,7 +16,7 @@ use aws_sdk_dynamodb::Client;
 use aws_sdk_dynamodb::types::{StreamSpecification, StreamViewType};
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{Checkpoint, DataLayout, Position, SourceTable};
-use driftless_core::store::RowStore as _;
+use driftless_core::row_store::RowStore as _;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use tokio::time::{Instant, sleep};
 
@@ -30,7 +30,7 @@ use crate::connect::DynamoTableClient;
 use crate::describe_table::{DynamoTableDescription, present};
 use crate::key_codec::DynamoKeyCodec;
 use crate::options::{DynamoCaptureSetting, DynamoOptions};
-use crate::store::DynamoStore;
+use crate::row_reader::DynamoStore;
 
 /// Seconds for which the service keeps a record.
 const DAY: i64 = 24 * 3600;

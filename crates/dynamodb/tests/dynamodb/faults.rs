@@ -8,8 +8,8 @@ use driftless_core::error::ErrorKind;
 use driftless_core::model::{
     ChangeBatch, ChangeOp, PartitionId, PipelineId, Position, PositionDerivation,
 };
+use driftless_core::row_store::RowStore as _;
 use driftless_core::sink::Sink as _;
-use driftless_core::store::RowStore as _;
 use driftless_dynamodb::{DynamoPipelineSide, DynamoSink, DynamoStore, DynamoTableClient};
 use driftless_testkit::boto::{DynamoServer, name, simulated, value};
 use serde_json::json;

@@ -2,8 +2,8 @@
 
 use driftless_core::error::ErrorKind;
 use driftless_core::model::{ChangeBatch, DataLayout, PartitionId, Position, PositionDerivation};
+use driftless_core::row_store::RowStore as _;
 use driftless_core::sink::Sink as _;
-use driftless_core::store::RowStore as _;
 use driftless_dynamodb::{DynamoPipelineSide, DynamoSink, DynamoStore, DynamoTableClient};
 use driftless_testkit::boto::{name, server};
 use driftless_testkit::dynamodb_attributes::{audit, event, put};

@@ -1,7 +1,7 @@
 //! How many requests it takes to read a cluster's table, as a whole or by keys.
 
 use driftless_core::model::{ChangeBatch, PartitionId, Position, PositionDerivation};
-use driftless_core::store::RowStore as _;
+use driftless_core::row_store::RowStore as _;
 use driftless_dynamodb::{DynamoPipelineSide, DynamoStore, DynamoTableClient};
 use driftless_testkit::boto::{DynamoServer, simulated, value};
 use serde_json::json;

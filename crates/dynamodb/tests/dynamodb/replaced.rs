@@ -1,8 +1,8 @@
 //! A claim notices that the destination table is no longer the one that its record describes.
 
 use driftless_core::model::{CheckpointMarker, DataLayout, PartitionId};
+use driftless_core::row_store::RowStore as _;
 use driftless_core::sink::Sink as _;
-use driftless_core::store::RowStore as _;
 use driftless_dynamodb::{DynamoPipelineSide, DynamoSink, DynamoStore, DynamoTableClient};
 use driftless_testkit::boto::{name, server};
 use serde_json::json;

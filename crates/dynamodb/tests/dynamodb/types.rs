@@ -7,8 +7,8 @@ use driftless_core::model::{
     ChangeBatch, ChangeOp, ChangeSelection, DataLayout, LaneClaim, LaneCommit, OwnerId, PipelineId,
     StoredPipelineSettings,
 };
+use driftless_core::row_store::RowStore as _;
 use driftless_core::sink::Sink as _;
-use driftless_core::store::RowStore as _;
 use driftless_dynamodb::{DynamoPipelineSide, DynamoSink, DynamoStore, DynamoTableClient};
 use driftless_testkit::boto::name;
 use driftless_testkit::dynamodb_attributes::{item, put_at, servers, sorted_at, table};

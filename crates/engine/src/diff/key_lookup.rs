@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use driftless_core::error::Result;
 use driftless_core::model::{ChangeBatch, SourceTable};
-use driftless_core::store::RowStore;
+use driftless_core::row_store::RowStore;
 
 /// LIMIT: keys in the first request. Most pages have fewer, and take one request.
 const FIRST: usize = 256;

@@ -7,7 +7,7 @@ use driftless_core::append_only_policy::AppendOnlyPolicy;
 use driftless_core::error::Result;
 use driftless_core::model::{RowChange, UnixMicros};
 use driftless_core::page_reader::{PageReader, each_row};
-use driftless_core::store::RowStore;
+use driftless_core::row_store::RowStore;
 
 use super::key_lookup::KeyLookup;
 

@@ -21,9 +21,9 @@ use driftless_core::model::{
     Checkpoint, PipelineId, RowChange, SourceTable, UnixMicros, UnverifiedData,
 };
 use driftless_core::page_reader::PageReader;
+use driftless_core::row_store::{RowStore, ScanRange};
 use driftless_core::sink::Sink;
 use driftless_core::source::BoxedFuture;
-use driftless_core::store::{RowStore, ScanRange};
 use driftless_core::telemetry::wait_registry::WaitGuard;
 use foldhash::fast::FixedState;
 use futures_util::future::try_join_all;

@@ -15,7 +15,7 @@ use driftless_core::error::Result;
 use driftless_core::model::{
     ChangeBatch, ChangeOp, ChangeSelection, PipelineId, RowChange, UnixMicros,
 };
-use driftless_core::store::RowStore;
+use driftless_core::row_store::RowStore;
 
 use crate::diff::key_lookup::KeyLookup;
 use crate::diff::replica_only_events;

@@ -25,8 +25,8 @@ use std::sync::Arc;
 
 use driftless_core::error::Result;
 use driftless_core::model::{ChangeOp, ChangeSelection, RowChange, SourceTable};
+use driftless_core::row_store::RowStore;
 use driftless_core::source::Source;
-use driftless_core::store::RowStore;
 use foldhash::fast::FixedState;
 
 use crate::diff::key_lookup::KeyLookup;

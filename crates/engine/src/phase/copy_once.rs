@@ -13,7 +13,7 @@ use driftless_core::model::{
     ChangeBatch, Checkpoint, CheckpointMarker, FullScanId, Position, UnixMicros,
 };
 use driftless_core::page_reader::PageReader;
-use driftless_core::store::RowStore;
+use driftless_core::row_store::RowStore;
 use driftless_core::telemetry::wait_registry::waiting;
 
 use crate::claimed_lanes::{ClaimedLanes, PREPARE, SETTLE, SessionWakeup, TABLES};

@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{Checkpoint, CheckpointMarker, PartitionId, Position, SourceTable};
-use driftless_core::store::{RowStore, TableFingerprint};
+use driftless_core::row_store::{RowStore, TableFingerprint};
 
 use crate::claimed_lanes::ClaimedLanes;
 use crate::phase::stale_tables;

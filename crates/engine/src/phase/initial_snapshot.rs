@@ -11,8 +11,8 @@ use driftless_core::model::{
     ChangeBatch, Checkpoint, CheckpointMarker, FullScanId, PartitionId, Position,
     PositionDerivation,
 };
+use driftless_core::row_store::{RowStore, ScanRange};
 use driftless_core::source::BoxedFuture;
-use driftless_core::store::{RowStore, ScanRange};
 use driftless_core::telemetry::wait_registry::waiting;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;

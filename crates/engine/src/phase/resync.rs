@@ -19,7 +19,7 @@ use driftless_core::model::{
     ChangeBatch, ChangeOp, Checkpoint, FullScanId, PartitionId, Position, PositionDerivation,
     SourceTable,
 };
-use driftless_core::store::{RowStore, ScanRange};
+use driftless_core::row_store::{RowStore, ScanRange};
 
 use crate::claimed_lanes::ClaimedLanes;
 use crate::diff::comparison_counts::ComparisonCounts;

@@ -8,7 +8,7 @@ mod source_identity;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::PipelineRecord;
 use driftless_core::page_reader::PageReader;
-use driftless_core::store::{RowStore, ScanRange};
+use driftless_core::row_store::{RowStore, ScanRange};
 
 pub use self::source_identity::{distrust, holds_records, rollback};
 pub(crate) use self::source_identity::{

@@ -10,7 +10,7 @@ use driftless_core::model::{
     ChangeBatch, CheckpointMarker, PartitionId, PipelineRecord, Position, SourceTable,
 };
 use driftless_core::page_reader::PageReader;
-use driftless_core::store::RowStore;
+use driftless_core::row_store::RowStore;
 
 use super::UPDATE;
 use crate::pipeline::EnginePipeline;

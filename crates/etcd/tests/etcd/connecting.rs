@@ -89,12 +89,12 @@ async fn a_user_logs_in_and_login_errors_hide_the_password() {
             "{error}"
         );
         let anonymous = store(&options(&server, "/app/"));
-        let error = driftless_core::store::RowStore::tables(&anonymous)
+        let error = driftless_core::row_store::RowStore::tables(&anonymous)
             .await
             .unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Refused, "{error}");
         assert!(error.to_string().contains("requires a login"), "{error}");
-        let error = driftless_core::store::RowStore::tables(&store(&with(&right, "/other/")))
+        let error = driftless_core::row_store::RowStore::tables(&store(&with(&right, "/other/")))
             .await
             .unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Refused, "{error}");
@@ -386,7 +386,7 @@ async fn each_peer_is_tried_and_a_lost_one_is_replaced() {
         assert_eq!(get(&reads, &[b"k"]).await.len(), 1);
     }
     first.set(NetworkFault::Cut);
-    let error = driftless_core::store::RowStore::tables(&reads)
+    let error = driftless_core::row_store::RowStore::tables(&reads)
         .await
         .unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Transient, "{error}");
@@ -440,7 +440,7 @@ async fn reads_continue_on_another_member_after_a_kill() {
     // Reads are linearizable, whichever member answers.
     assert_eq!(get(&reads, &[b"k"]).await[0].value(), b"2");
     members[1].kill();
-    let error = driftless_core::store::RowStore::tables(&reads)
+    let error = driftless_core::row_store::RowStore::tables(&reads)
         .await
         .unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Transient, "{error}");

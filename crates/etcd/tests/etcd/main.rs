@@ -8,7 +8,7 @@ mod tailing;
 mod writing;
 
 use driftless_core::model::{ChangeBatch, DataLayout, PartitionId, Position, PositionDerivation};
-use driftless_core::store::RowStore;
+use driftless_core::row_store::RowStore;
 use driftless_etcd::row_body::EtcdRowBody;
 use driftless_etcd::{EtcdCluster, EtcdOptions, EtcdPipelineSide, EtcdStore};
 use driftless_testkit::etcd::EtcdServer;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use driftless_core::error::ErrorKind;
 use driftless_core::model::{ChangeBatch, PartitionId, Position, PositionDerivation};
-use driftless_core::store::RowStore;
+use driftless_core::row_store::RowStore;
 use driftless_etcd::EtcdOptions;
 use driftless_testkit::etcd::{
     EtcdRelease, EtcdServer, EtcdSetup, StoredKey, base64, {self},

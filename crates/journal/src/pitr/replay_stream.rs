@@ -37,18 +37,18 @@ pub(super) struct ReplayChangeStream {
     delivered: Checkpoint,
     /// The checkpoint up to which the destination has durably stored changes.
     durable: Checkpoint,
-    clock: Option<ReplayClock>,
+    clock: Option<ReplayPacer>,
 }
 
 /// Converts commit times to times of the replay. The first change was committed at `then` and replayed at `now`.
 #[derive(Clone, Copy)]
-struct ReplayClock {
+struct ReplayPacer {
     then: UnixMicros,
     now: Instant,
     times: f64,
 }
 
-impl ReplayClock {
+impl ReplayPacer {
     /// Returns when to replay a change that was committed at `at`.
     fn due(&self, at: UnixMicros) -> Instant {
         let passed = u64::try_from(at.saturating_sub(self.then)).unwrap_or(0);
@@ -138,7 +138,7 @@ impl ReplayChangeStream {
             return;
         };
         let Some(at) = time_of(next, 0) else { return };
-        let clock = *self.clock.get_or_insert_with(|| ReplayClock {
+        let clock = *self.clock.get_or_insert_with(|| ReplayPacer {
             then: at,
             now: Instant::now(),
             times,

@@ -8,8 +8,8 @@ use std::sync::Arc;
 
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{ChangeBatch, Position, PositionDerivation, SourceTable};
+use driftless_core::row_store::{RowStore, ScanRange};
 use driftless_core::source::BoxedFuture;
-use driftless_core::store::{RowStore, ScanRange};
 use parking_lot::Mutex;
 
 use super::span_reader::add_tables;

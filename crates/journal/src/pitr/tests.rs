@@ -6,7 +6,7 @@ use std::time::Duration;
 use driftless_core::model::{
     ChangeBatch, ChangeOp, PartitionId, Position, PositionDerivation, SourceTable,
 };
-use driftless_core::store::RowStore;
+use driftless_core::row_store::RowStore;
 use proptest::prelude::*;
 
 use super::span_reader::ReplaySpanReader;

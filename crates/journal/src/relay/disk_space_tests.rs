@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Duration;
 
 use driftless_core::model::Position;
-use driftless_core::store::RowStore;
+use driftless_core::row_store::RowStore;
 
 use super::snapshot_taker_tests::{fixed, notes, whole};
 use super::tests::{Numbers, at, pool, settings, stream, take_batch, until};

@@ -23,8 +23,8 @@ use driftless_core::error::{Error, Result};
 use driftless_core::model::{
     ChangeBatch, Checkpoint, PartitionId, Position, PositionDerivation, SourceTable, UnixMicros,
 };
+use driftless_core::row_store::RowStore;
 use driftless_core::source::Source;
-use driftless_core::store::RowStore;
 use driftless_core::timing_settings::went_back;
 use tokio::sync::{mpsc, oneshot};
 

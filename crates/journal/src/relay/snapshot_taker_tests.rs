@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64};
 
 use driftless_core::model::{ChangeBatch, Position, SourceTable};
-use driftless_core::store::{RowStore, ScanRange};
+use driftless_core::row_store::{RowStore, ScanRange};
 
 use super::tests::{LONG, Numbers, at, number, partition, pool, settings, stream, take, until};
 use super::*;

@@ -4,7 +4,7 @@ use driftless_core::model::{
     BrakeHold, ConsentScope, DetectedDamage, HeldDamageBacklog, PartitionId, Position,
 };
 use driftless_lifecycle::{
-    BySite, ClusterObservation, ConfiguredSite, LifecycleCommand, PrimaryClaim, Refusal,
+    BySite, ConfiguredSite, LifecycleCommand, ObservedSiteRecords, PrimaryClaim, Refusal,
     SiteDataCondition, SitePair, SiteRecord, SiteRecordReading, SiteRole, Timeline, TimelineId,
     TransitionAction, TransitionEvidence, TransitionOverrides, decide, resolve,
 };
@@ -185,7 +185,7 @@ impl DecisionInput {
         let (command, overrides) = self.request;
         let mut witnesses = self.cache.as_deref().cloned().unwrap_or_default();
         witnesses.extend(self.backup.as_deref().cloned());
-        let mut topology = resolve(ClusterObservation {
+        let mut topology = resolve(ObservedSiteRecords {
             pair: SitePair {
                 pipeline: "state".into(),
                 addresses: BySite::from_fn(|site| site.to_string()),

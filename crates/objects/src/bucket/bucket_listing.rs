@@ -12,7 +12,7 @@ use serde::Deserialize;
 
 use super::signed_requests::{BucketHttpClient, BucketRequest, CloudRequestSigner, unexpected};
 use crate::object_layout::ObjectLayout;
-use crate::store::{ListedObject, ObjectSkipReason};
+use crate::object_storage::{ListedObject, ObjectSkipReason};
 
 /// The id of a version that was written while the bucket kept no versions.
 const UNVERSIONED: &str = "null";

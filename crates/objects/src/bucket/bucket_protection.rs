@@ -11,8 +11,8 @@ use serde_json::{Value, json};
 
 use super::errors::{NO_BUCKET, element};
 use super::s3::{S3SpecificClient, SCHEMA};
-use crate::settings::S3Location;
-use crate::store::BucketProtection;
+use crate::config_keys::S3Location;
+use crate::object_storage::BucketProtection;
 
 const BLOCKS: [&str; 4] = [
     "BlockPublicAcls",

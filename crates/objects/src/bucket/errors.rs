@@ -6,7 +6,7 @@
 use driftless_aws::errors::{chain, find_cause};
 use driftless_core::error::{Error, ErrorKind};
 
-use crate::store::ARCHIVED;
+use crate::object_storage::ARCHIVED;
 
 /// The error code for a bucket that does not exist.
 pub(super) const NO_BUCKET: &str = "NoSuchBucket";

@@ -4,8 +4,8 @@ use driftless_aws::{allow_key, partition};
 use driftless_core::model::CheckFinding;
 use serde_json::{Value, json};
 
+use crate::config_keys::{ObjectEndpointSettings, ObjectLocation, S3Location};
 use crate::object_layout::ObjectLayout;
-use crate::settings::{ObjectEndpointSettings, ObjectLocation, S3Location};
 
 /// The program that needs access to a bucket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -40,9 +40,9 @@ use self::bucket_listing::BucketListingRequest;
 use self::errors::{NO_BUCKET, translated};
 use self::iam_policy::BucketPrincipal;
 use self::signed_requests::{BucketHttpClient, BucketRequest, CloudRequestSigner};
+use crate::config_keys::{ObjectEndpointSettings, ObjectLocation};
 use crate::object_layout::{ObjectLayout, from_azure, in_azure};
-use crate::settings::{ObjectEndpointSettings, ObjectLocation};
-use crate::store::{
+use crate::object_storage::{
     BucketProtection, ListedObject, ObjectAttributes, ObjectStorage, ResumableMultipartUpload,
 };
 

@@ -10,7 +10,7 @@ use serde::Deserialize;
 
 use super::signed_requests::{BucketHttpClient, CloudRequestSigner};
 use crate::object_layout::OVERWRITABLE;
-use crate::store::ObjectAttributes;
+use crate::object_storage::ObjectAttributes;
 
 const HEADERS: [(&str, Attribute); 5] = [
     ("cache-control", Attribute::CacheControl),

@@ -19,9 +19,9 @@ use super::signed_requests::{
     BucketHttpClient, BucketRequest, CloudRequestSigner, ExpectedBucketOwner, OWNER,
 };
 use super::{BucketClients, options, retries};
+use crate::config_keys::S3Location;
 use crate::object_layout::UNFINISHED;
-use crate::settings::S3Location;
-use crate::store::BucketProtection;
+use crate::object_storage::BucketProtection;
 
 pub(super) const SCHEMA: &str = r#"xmlns="http://s3.amazonaws.com/doc/2006-03-01/""#;
 

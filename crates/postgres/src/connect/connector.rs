@@ -24,10 +24,10 @@ use crate::connect::conninfo::{
     Host, HostTarget, PostgresConnectionInfo, SslMode, TargetSessionAttrs,
 };
 use crate::connect::dial::{self, ConnectFailure, TlsAttemptMode};
-use crate::connect::login::{
+use crate::connect::login_handshake::{
     DriverLogin, LoginHandshake, ServerWriteMode, WireProtocolLogin, announced_pid,
 };
-use crate::connect::pooler::{self, PoolerKind};
+use crate::connect::pooler_detection::{self, PoolerKind};
 use crate::connect::replication_connection::{ReplicationCommandError, ReplicationConnection};
 use crate::connect::tls::TlsSetup;
 use crate::connect::wire_authentication::LoginCredentials;
@@ -263,7 +263,7 @@ impl PostgresConnector {
 
         if let Some(feed) = &self.0.feed {
             let direct = Box::pin(feed.log_in(session)).await?;
-            let is_same = Box::pin(pooler::is_same_database(&client, &direct.client));
+            let is_same = Box::pin(pooler_detection::is_same_database(&client, &direct.client));
             if self.in_login_time(is_same).await? {
                 return Ok(ConfiguredSession {
                     pooler: PoolerKind::Bypassed,
@@ -289,7 +289,7 @@ impl PostgresConnector {
                 .batch_execute(&assign(&settings))
                 .await
                 .map_err(failed)?;
-            tokio::try_join!(pooler::server_pid(&client), start_time(&client))
+            tokio::try_join!(pooler_detection::server_pid(&client), start_time(&client))
         };
         let (pid, started) = self.in_login_time(Box::pin(assigning)).await?;
         Ok(ConfiguredSession {
@@ -305,7 +305,7 @@ impl PostgresConnector {
         let (second, _) = self.connect(&DriverLogin).await?;
         let verdict = tokio::time::timeout(
             self.0.limits.login,
-            pooler::refuse_shared_processes(client, &second),
+            pooler_detection::refuse_shared_processes(client, &second),
         );
         verdict.await.map_err(|_| {
             Error::transient("its connection pooler has no free connection; enlarge the pool, or name the server itself")

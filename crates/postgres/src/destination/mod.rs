@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use driftless_core::error::Result;
 use driftless_core::model::DataLayout;
-use driftless_core::store::RowStore;
+use driftless_core::row_store::RowStore;
 use parking_lot::{Mutex, Once};
 use tokio_postgres::Client;
 

@@ -19,17 +19,17 @@ use driftless_core::model::{DataLayout, LaneClaim, LaneRecord, PipelineRecord};
 use tokio_postgres::Client;
 use tokio_postgres::error::SqlState;
 
-use super::keepalive;
+use super::lane_keepalive;
 use crate::checkpoint_records;
 use crate::checkpoint_records::LOCK_TABLES;
 use crate::destination::DestinationDatabase;
 use crate::destination::destination_session::{DestinationSession, refuse_standby};
 use crate::errors::translate;
+use crate::lane_writer::commit_protocol::PostgresLaneWriter;
+use crate::lane_writer::owner_fencing::{HOLD, end_sessions};
 use crate::preflight_checks::sink_checks;
 use crate::raw::schema_follower::SchemaCopyingDestination;
 use crate::session::{QueryParameters, TypedQueries as _};
-use crate::writer::commit_protocol::PostgresLaneWriter;
-use crate::writer::owner_fencing::{HOLD, end_sessions};
 
 /// Takes the lock that serializes the claims of pipeline `$1`.
 pub(super) const LOCK: &str = "select pg_advisory_xact_lock(hashtext('driftless'), hashtext($1))";
@@ -191,7 +191,7 @@ async fn raise_epoch(
                 client
                     .run_all(&[
                         ("commit", &[]),
-                        (keepalive::DELETE_OLDER, &[&pipeline, &lane]),
+                        (lane_keepalive::DELETE_OLDER, &[&pipeline, &lane]),
                     ])
                     .await
                     .map_err(broken)?;
@@ -293,7 +293,7 @@ async fn record_claim(
     let key: QueryParameters<'_> = &[&pipeline, &lane, &epoch];
     client
         .run_all(&[
-            (keepalive::INSERT, key),
+            (lane_keepalive::INSERT, key),
             (&hold, key),
             (manifest, &[&pipeline, &takeover.record.manifest()]),
         ])

@@ -16,7 +16,7 @@ use super::relation_cache::TableDefinitionLookup;
 use super::wal_receiver_channel::{DisconnectReason, WalReceiverChannel};
 use crate::catalog;
 use crate::column_reader::PostgresColumnReader;
-use crate::convert::PostgresItemCodec;
+use crate::item_codec::PostgresItemCodec;
 use crate::kv_row;
 use crate::raw::sequences::sequence_lookup::DiscoveredSequences;
 use crate::table_definition::{ColumnDefinition, TableDefinition};

@@ -4,7 +4,7 @@ use std::process::{Command, Stdio};
 use std::sync::Arc;
 
 use driftless_postgres::catalog::{CatalogReadPurpose, ReplicatedTableScope};
-use driftless_postgres::store::PostgresStore;
+use driftless_postgres::row_reader::PostgresStore;
 use driftless_postgres::{PostgresConnector, PostgresSink, PostgresSource};
 use driftless_testkit::conformance::{ConformanceRig, RowKind, SourceWrite};
 use driftless_testkit::postgres::{self, PostgresServer};

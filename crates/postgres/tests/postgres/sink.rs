@@ -10,12 +10,12 @@ use driftless_core::model::{
     LaneCommit, LaneRecord, OwnerId, PartitionId, PipelineId, Position, PositionDerivation,
     SourceTable, StoredPipelineSettings,
 };
+use driftless_core::row_store::RowStore;
 use driftless_core::sink::{Sink, SinkWriter};
-use driftless_core::store::RowStore;
 use driftless_postgres::catalog::{self, CatalogReadPurpose};
 use driftless_postgres::preflight_checks;
+use driftless_postgres::row_reader::PostgresStore;
 use driftless_postgres::sink::PostgresSink;
-use driftless_postgres::store::PostgresStore;
 use driftless_postgres::table_definition::{ColumnDefinition, TableConstraint, TableDefinition};
 use driftless_postgres::{PostgresConnector, PostgresOptions, PostgresSource, kv_row};
 use driftless_testkit::postgres::{self, PostgresServer};

@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use driftless_core::error::ErrorKind;
 use driftless_core::model::{ChangeBatch, ChangeOp, PartitionId, Position, PositionDerivation};
+use driftless_core::row_store::{RowStore, ScanRange};
 use driftless_core::sink::Sink as _;
-use driftless_core::store::{RowStore, ScanRange};
 use driftless_postgres::catalog::{self, CatalogReadPurpose, ReplicatedTableScope, TablePattern};
 use driftless_postgres::raw::sequences::sequence_lookup::find_sequences;
-use driftless_postgres::store::PostgresStore;
+use driftless_postgres::row_reader::PostgresStore;
 use driftless_postgres::table_definition::{ReplicaIdentity, TableDefinition};
 use driftless_postgres::{PostgresConnector, PostgresSink, kv_row, row_body};
 use driftless_testkit::postgres::{self, PostgresServer};

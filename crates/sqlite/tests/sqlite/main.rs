@@ -14,8 +14,8 @@ use driftless_core::model::{
     OwnerId, PartitionId, PipelineId, Position, PositionDerivation, SourceTable,
     StoredPipelineSettings,
 };
+use driftless_core::row_store::{RowStore, ScanRange};
 use driftless_core::sink::Sink;
-use driftless_core::store::{RowStore, ScanRange};
 use driftless_sqlite::{
     JournalMode, SqliteOptions, SqlitePipelineSide, SqliteSink, SqliteSource, SqliteStore, row_body,
 };

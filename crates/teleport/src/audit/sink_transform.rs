@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use driftless_core::error::Result;
 use driftless_core::model::{ChangeBatch, ChangeOp, SourceTable};
+use driftless_core::row_store::RowStore;
 use driftless_core::row_transform::RowTransform;
 use driftless_core::source::BoxedFuture;
-use driftless_core::store::RowStore;
 
 use super::event_conversion::split;
 

@@ -6,9 +6,9 @@ use std::sync::Arc;
 use driftless_core::convert::AuditEventCodec;
 use driftless_core::error::Result;
 use driftless_core::model::{AuditEvent, ChangeBatch, ChangeOp, SourceTable};
+use driftless_core::row_store::{RowStore, ScanRange};
 use driftless_core::row_transform::RowTransform;
 use driftless_core::source::BoxedFuture;
-use driftless_core::store::{RowStore, ScanRange};
 use parking_lot::Mutex;
 
 use super::event_conversion::{AuditEventConverter, split};

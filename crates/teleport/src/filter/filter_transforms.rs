@@ -7,9 +7,9 @@ use std::sync::Arc;
 use driftless_core::convert::ItemBodyEditor;
 use driftless_core::error::Result;
 use driftless_core::model::{ChangeBatch, ChangeEdit, SourceTable};
+use driftless_core::row_store::{RowStore, ScanRange};
 use driftless_core::row_transform::RowTransform;
 use driftless_core::source::BoxedFuture;
-use driftless_core::store::{RowStore, ScanRange};
 use driftless_core::telemetry;
 use parking_lot::Mutex;
 

@@ -9,9 +9,9 @@ use std::sync::Arc;
 use driftless_core::error::Result;
 use driftless_core::model::{ChangeBatch, ChangeOp, Position, SourceTable};
 use driftless_core::page_reader::{PageReader, each_row};
+use driftless_core::row_store::{RowStore, ScanRange};
 use driftless_core::row_transform::RowTransform;
 use driftless_core::source::BoxedFuture;
-use driftless_core::store::{RowStore, ScanRange};
 
 /// LIMIT: the least size of a page, because each costs a scan. The image of 5 000 users fills about one.
 const PAGE_BYTES: usize = 4 << 20;

@@ -3,7 +3,7 @@
 //! A range's name is its table, followed by the bounds `<from>..<to>` in hexadecimal. The sink stores these names.
 //! Ranges are in order, and each begins where the one before it ends.
 
-use driftless_core::store::{between, bounds};
+use driftless_core::row_store::{between, bounds};
 
 /// Returns the names of the ranges, but joins two ranges if the key at which they meet is secret. `may_show` says
 /// whether a key may be shown. Returns `None` if a name has another form, or if a name would still reveal a secret key.

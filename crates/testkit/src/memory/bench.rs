@@ -14,9 +14,9 @@ use driftless_core::model::{
     ChangeBatch, ChangeOp, ChangeSelection, Checkpoint, LaneClaim, LaneCommit, LaneRecord,
     PartitionId, PipelineId, PipelineRecord, Position, PositionDerivation, SourceTable,
 };
+use driftless_core::row_store::{RowStore, ScanRange};
 use driftless_core::sink::{CommitLimits, Sink, SinkWriter};
 use driftless_core::source::{BoxedFuture, ChangeStream, Source};
-use driftless_core::store::{RowStore, ScanRange};
 use hashbrown::HashMap;
 
 use crate::memory::database::{position_after, transaction};

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use driftless_core::error::{Error, Result};
 use driftless_core::model::SourceTable;
-use driftless_core::store::{ScanRange, between, bounds};
+use driftless_core::row_store::{ScanRange, between, bounds};
 
 /// The keys of one range: from `first` (included) to `end` (excluded). Without `end`, the range reaches to the last
 /// key.

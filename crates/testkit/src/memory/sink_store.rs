@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use driftless_core::error::Result;
 use driftless_core::model::{ChangeBatch, ChangeOp, Position, SourceTable};
+use driftless_core::row_store::{RowStore, ScanRange};
 use driftless_core::source::BoxedFuture;
-use driftless_core::store::{RowStore, ScanRange};
 
 use crate::memory::faults::{FaultPoint, pass};
 use crate::memory::store::page;

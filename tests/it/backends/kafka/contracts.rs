@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use driftless_core::convert::ItemSizeLimit;
-use driftless_core::endpoint::{EndpointSettings, SinkEndpoint};
+use driftless_core::endpoint::{EndpointSettings, OpenedSink};
 use driftless_core::error::{ErrorKind, Result};
 use driftless_core::model::{
     BackendItem, ChangeBatch, ChangeOp, ChangeSelection, CheckpointMarker, LaneClaim, LaneCommit,
@@ -49,7 +49,7 @@ fn sides(src: &str, dst: &str) -> [Arc<dyn EndpointSettings>; 2] {
 /// The other side of each pipeline. It is never opened.
 const UNUSED: &str = "{ type: sqlite, path: /unused }";
 
-fn open_capture(topic: &str, state_dir: &Path) -> SinkEndpoint {
+fn open_capture(topic: &str, state_dir: &Path) -> OpenedSink {
     let [src, dst] = sides(UNUSED, topic);
     let endpoint = dst.open_sink(&pipeline_options(&*src, &*dst, state_dir));
     let endpoint = endpoint.unwrap();
@@ -57,7 +57,7 @@ fn open_capture(topic: &str, state_dir: &Path) -> SinkEndpoint {
         sink: Arc::clone(&endpoint.sink),
         claiming: RwLock::default(),
     };
-    SinkEndpoint {
+    OpenedSink {
         sink: Arc::new(sink),
         ..endpoint
     }

@@ -11,7 +11,7 @@ use prost_types::Timestamp;
 use crate::api::Write;
 use crate::api::value::ValueType::{self, IntegerValue, StringValue};
 use crate::connect::{FirestoreCollectionClient, delete, if_unchanged, patch, put};
-use crate::convert::no_patches;
+use crate::item_codec::no_patches;
 use crate::query_builder::FirestoreQuery;
 use crate::row_body::FirestoreDocumentFields;
 

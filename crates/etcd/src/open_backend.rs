@@ -3,16 +3,16 @@
 use std::sync::{Arc, OnceLock};
 
 use driftless_core::endpoint::{
-    BackendInspector, ItemSizeLimitProbe, NewConnectionProbe, PipelineOptions, PipelineSide,
-    SinkEndpoint, SourceEndpoint, settings_of,
+    BackendInspector, ItemSizeLimitProbe, NewConnectionProbe, OpenedSink, OpenedSource,
+    PipelineOptions, PipelineSide, settings_of,
 };
 use driftless_core::error::{Error, ErrorKind, Result};
 use driftless_core::model::{CheckFinding, Checkpoint};
 use driftless_core::source::BoxedFuture;
 
+use crate::config_keys::EtcdSettings;
 use crate::errors::{EtcdErrorCause, cause};
 use crate::read_rows::EtcdRowReader;
-use crate::settings::EtcdSettings;
 use crate::{
     EtcdCluster, EtcdOptions, EtcdPipelineSide, EtcdSink, EtcdSource, EtcdStore, preflight_checks,
     revision_position,
@@ -21,25 +21,22 @@ use crate::{
 pub(crate) fn source(
     settings: &EtcdSettings,
     pipeline: &PipelineOptions<'_>,
-) -> Result<SourceEndpoint> {
+) -> Result<OpenedSource> {
     let (place, prefix) = open(settings, pipeline, PipelineSide::Source)?;
     let source = Arc::new(EtcdSource::new(&prefix.cluster));
     let store = Arc::new(EtcdStore::new(&prefix.cluster));
-    Ok(SourceEndpoint {
+    Ok(OpenedSource {
         inspector: Arc::new(prefix),
-        ..SourceEndpoint::new(place, source, store)
+        ..OpenedSource::new(place, source, store)
     })
 }
 
-pub(crate) fn sink(
-    settings: &EtcdSettings,
-    pipeline: &PipelineOptions<'_>,
-) -> Result<SinkEndpoint> {
+pub(crate) fn sink(settings: &EtcdSettings, pipeline: &PipelineOptions<'_>) -> Result<OpenedSink> {
     let (place, prefix) = open(settings, pipeline, PipelineSide::Sink)?;
     let sink = Arc::new(EtcdSink::new(&prefix.cluster));
     let store = Arc::new(EtcdStore::new(&prefix.cluster));
     let limit = "1.5 MiB, unless `etcd_max_client_msg_size_bytes` names the --max-request-bytes of the cluster";
-    Ok(SinkEndpoint {
+    Ok(OpenedSink {
         control: Some(Arc::new(prefix.cluster.clone())),
         scratch: Some(Arc::new(prefix.cluster.clone())),
         part: prefix.cluster.options().prefix.clone(),
@@ -50,7 +47,7 @@ pub(crate) fn sink(
             unit_price: None,
         }),
         inspector: Arc::new(prefix),
-        ..SinkEndpoint::new(place, sink, store)
+        ..OpenedSink::new(place, sink, store)
     })
 }
 

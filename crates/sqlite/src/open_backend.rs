@@ -3,12 +3,12 @@
 use std::os::unix::fs::MetadataExt as _;
 use std::sync::Arc;
 
-use driftless_core::endpoint::{BackendInspector, SinkEndpoint, SourceEndpoint};
+use driftless_core::endpoint::{BackendInspector, OpenedSink, OpenedSource};
 use driftless_core::error::{ErrorKind, Result};
 use driftless_core::model::{CheckFinding, Checkpoint};
 use driftless_core::polling_source;
+use driftless_core::row_store::RowStore;
 use driftless_core::source::BoxedFuture;
-use driftless_core::store::RowStore;
 
 use crate::file_reader::{SqliteFileReader, blocking};
 use crate::path_check::locate;
@@ -21,7 +21,7 @@ use crate::{
 ///
 /// # Errors
 /// Config if the path cannot hold a backend.
-pub fn open_source(options: &SqliteOptions) -> Result<SourceEndpoint> {
+pub fn open_source(options: &SqliteOptions) -> Result<OpenedSource> {
     let place = place(options);
     let store =
         Arc::new(SqliteStore::open(options, SqlitePipelineSide::Source)?) as Arc<dyn RowStore>;
@@ -35,31 +35,31 @@ pub fn open_source(options: &SqliteOptions) -> Result<SourceEndpoint> {
             options,
             Arc::clone(&store),
         ));
-        SourceEndpoint::new(
+        OpenedSource::new(
             place.clone(),
             source,
             polling_source::observed(place, store),
         )
     } else {
-        SourceEndpoint::new(place, Arc::new(SqliteSource::open(options)?), store)
+        OpenedSource::new(place, Arc::new(SqliteSource::open(options)?), store)
     };
-    Ok(SourceEndpoint {
+    Ok(OpenedSource {
         inspector,
         ..endpoint
     })
 }
 
-pub(crate) fn sink(options: &SqliteOptions) -> Result<SinkEndpoint> {
+pub(crate) fn sink(options: &SqliteOptions) -> Result<OpenedSink> {
     let store = Arc::new(SqliteStore::open(options, SqlitePipelineSide::Sink)?);
     let inspector = Arc::new(SqliteInspector {
         options: options.clone(),
         role: SqlitePipelineSide::Sink,
     });
     let sink = Arc::new(SqliteSink::open(options)?);
-    Ok(SinkEndpoint {
+    Ok(OpenedSink {
         inspector,
         control: Some(Arc::<SqliteSink>::clone(&sink)),
-        ..SinkEndpoint::new(place(options), sink, store)
+        ..OpenedSink::new(place(options), sink, store)
     })
 }
 

@@ -53,7 +53,7 @@ pub(super) async fn readable(
 }
 
 /// Returns the table's object id. It changes if the table is dropped and created again. See
-/// [`driftless_core::store::TableFingerprint::id`].
+/// [`driftless_core::row_store::TableFingerprint::id`].
 pub(super) fn id(table: &SourceTable) -> Option<String> {
     TableDefinition::of(table)
         .ok()

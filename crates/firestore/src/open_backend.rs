@@ -7,7 +7,7 @@ use driftless_core::control_record::ControlRecordStore as _;
 use driftless_core::convert::ItemSizeLimit;
 use driftless_core::endpoint::{
     BackendInspector, BackendRegistration, EndpointSettings, EndpointSummary, ItemSizeLimitProbe,
-    PipelineOptions, SinkEndpoint, SourceCharacteristics, SourceEndpoint, settings_of,
+    OpenedSink, OpenedSource, PipelineOptions, SourceCharacteristics, settings_of,
 };
 use driftless_core::error::Result;
 use driftless_core::model::{
@@ -17,13 +17,13 @@ use driftless_core::source::BoxedFuture;
 use driftless_core::timing_settings::wall_clock;
 use serde_json::Value;
 
+use crate::config_keys::{DEFAULT_DATABASE, FirestoreOptions};
 use crate::connect::FirestoreCollectionClient;
 use crate::query_builder::FirestoreQuery;
 use crate::row_body::{CollectionDocumentKind, SECOND};
-use crate::settings::{DEFAULT_DATABASE, FirestoreOptions};
+use crate::row_reader::FirestoreStore;
 use crate::sink::FirestoreCheckpointStore;
 use crate::source::FirestoreSource;
-use crate::store::FirestoreStore;
 
 /// US dollars for one read and one write in a multi-region: <https://cloud.google.com/firestore/pricing>
 const READ: f64 = 0.06 / 100_000.0;
@@ -119,26 +119,26 @@ impl EndpointSettings for FirestoreOptions {
         keys
     }
 
-    fn open_source(&self, pipeline: &PipelineOptions<'_>) -> Result<SourceEndpoint> {
+    fn open_source(&self, pipeline: &PipelineOptions<'_>) -> Result<OpenedSource> {
         let client = FirestoreCollectionClient::new(self);
         let source = FirestoreSource::new(&client, pipeline.memory);
         let store = FirestoreStore::new(&client);
-        Ok(SourceEndpoint {
+        Ok(OpenedSource {
             inspector: Arc::new(FirestoreInspector {
                 client,
                 is_sink: false,
             }),
-            ..SourceEndpoint::new(self.place(), Arc::new(source), Arc::new(store))
+            ..OpenedSource::new(self.place(), Arc::new(source), Arc::new(store))
         })
     }
 
-    fn open_sink(&self, pipeline: &PipelineOptions<'_>) -> Result<SinkEndpoint> {
+    fn open_sink(&self, pipeline: &PipelineOptions<'_>) -> Result<OpenedSink> {
         let client = FirestoreCollectionClient::new(self);
         let sink = ConditionalSink::<FirestoreCheckpointStore>::new(FirestoreCheckpointStore {
             client: client.clone(),
             pipeline: pipeline.name.to_owned(),
         });
-        Ok(SinkEndpoint {
+        Ok(OpenedSink {
             control: Some(Arc::new(client.clone())),
             part: self.collection.clone(),
             capacity: Some(ItemSizeLimitProbe {
@@ -151,7 +151,7 @@ impl EndpointSettings for FirestoreOptions {
                 client: client.clone(),
                 is_sink: true,
             }),
-            ..SinkEndpoint::new(
+            ..OpenedSink::new(
                 self.place(),
                 Arc::new(sink),
                 Arc::new(FirestoreStore::new(&client)),

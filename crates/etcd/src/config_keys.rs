@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use driftless_core::convert::column_reader::{ColumnReader, ItemColumns};
 use driftless_core::endpoint::{
-    BackendRegistration, EndpointSettings, PipelineOptions, PipelineSide, SinkEndpoint,
-    SourceCharacteristics, SourceEndpoint, settings_of,
+    BackendRegistration, EndpointSettings, OpenedSink, OpenedSource, PipelineOptions, PipelineSide,
+    SourceCharacteristics, settings_of,
 };
 use driftless_core::error::Result;
 use driftless_core::model::{DataLayout, DatasetKind, is_loopback};
@@ -19,7 +19,7 @@ use serde_json::Value;
 
 use crate::connect::RecentEtcdConnection;
 use crate::key_codec::{overlap, span};
-use crate::{EtcdOptions, EtcdPipelineSide, endpoint, row_body};
+use crate::{EtcdOptions, EtcdPipelineSide, open_backend, row_body};
 
 /// The settings of one side.
 #[derive(Clone, Debug)]
@@ -201,12 +201,12 @@ impl EndpointSettings for EtcdSettings {
         self.recent.close();
     }
 
-    fn open_source(&self, pipeline: &PipelineOptions<'_>) -> Result<SourceEndpoint> {
-        endpoint::source(self, pipeline)
+    fn open_source(&self, pipeline: &PipelineOptions<'_>) -> Result<OpenedSource> {
+        open_backend::source(self, pipeline)
     }
 
-    fn open_sink(&self, pipeline: &PipelineOptions<'_>) -> Result<SinkEndpoint> {
-        endpoint::sink(self, pipeline)
+    fn open_sink(&self, pipeline: &PipelineOptions<'_>) -> Result<OpenedSink> {
+        open_backend::sink(self, pipeline)
     }
 }
 

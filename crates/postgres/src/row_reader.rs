@@ -27,8 +27,8 @@ use std::sync::Arc;
 
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{ChangeBatch, ChangeOp, Position, PositionDerivation, SourceTable};
+use driftless_core::row_store::{RowStore, ScanRange, TableFingerprint};
 use driftless_core::source::BoxedFuture;
-use driftless_core::store::{RowStore, ScanRange, TableFingerprint};
 use futures_util::TryStreamExt;
 use parking_lot::Mutex;
 use tokio_postgres::error::SqlState;

@@ -10,8 +10,8 @@ use std::sync::Arc;
 
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{ChangeBatch, DataLayout, Position, SourceTable};
+use driftless_core::row_store::{RowStore, ScanRange, between, bounds};
 use driftless_core::source::BoxedFuture;
-use driftless_core::store::{RowStore, ScanRange, between, bounds};
 
 use crate::connect::EtcdCluster;
 use crate::options::EtcdPipelineSide;

@@ -36,7 +36,7 @@ use crate::row_index::ExistingTopicContents;
 use crate::row_integrity::RowIntegrityIndex;
 use crate::sink::KafkaSink;
 use crate::transactional_producer::{GROUP, TransactionalProducer};
-use crate::{connect, convert, topic_admin};
+use crate::{connect, item_codec, topic_admin};
 
 /// LIMIT: bytes that Kafka adds to a record: lengths, the names of headers, and the head of its batch.
 const OVERHEAD: usize = 256;
@@ -568,7 +568,8 @@ impl KafkaLaneWriter {
             STANDARD.encode(row.body),
         );
         if all.len() > MAX_HEARTBEATS {
-            let expires = |body: &String| convert::item(&STANDARD.decode(body).ok()?).ok()?.expires;
+            let expires =
+                |body: &String| item_codec::item(&STANDARD.decode(body).ok()?).ok()?.expires;
             let oldest = all
                 .iter()
                 .min_by_key(|(_, body)| expires(body))

@@ -15,7 +15,7 @@ use crate::commands::drill::DrillReport;
 use crate::commands::resume::{BrakeHoldPreview, HeldChanges};
 use crate::verdict::span;
 use crate::{
-    FailbackReport, OperatorStep, OverwrittenItems, PromotedObjectCounts, PromotionReceipt,
+    FailbackReport, OperatorStep, OverwrittenItems, PromotionReceipt, ReplicaObjectCounts,
     RunningClusterEvidence, SourceHealth,
 };
 
@@ -209,7 +209,7 @@ fn by_class(counts: &BTreeMap<impl AsRef<str>, u64>) -> String {
     all.join(", ")
 }
 
-fn promotion_of_objects(receipt: &PromotionReceipt, objects: &PromotedObjectCounts) -> UserMessage {
+fn promotion_of_objects(receipt: &PromotionReceipt, objects: &ReplicaObjectCounts) -> UserMessage {
     let left_out = objects.left_out;
     let what = match (objects.count, &receipt.last_change) {
         (Some(count), _) if left_out == 0 => {

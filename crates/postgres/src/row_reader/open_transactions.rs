@@ -1,4 +1,4 @@
-//! Waits until a store's reads see all that the source has logged: see [`driftless_core::store::RowStore::visible`].
+//! Waits until a store's reads see all that the source has logged: see [`driftless_core::row_store::RowStore::visible`].
 
 use std::time::Duration;
 

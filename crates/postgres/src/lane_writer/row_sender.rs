@@ -9,7 +9,7 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 use driftless_core::error::{Error, Result};
 use driftless_core::model::ChangeOp;
-use driftless_core::store::RowStore;
+use driftless_core::row_store::RowStore;
 use futures_util::SinkExt;
 
 use super::changes_by_table::ChangesByTable;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use driftless_core::convert::ItemSizeLimit;
 use driftless_core::endpoint::{
     BackendInspector, EndpointSummary, GlobalTableReplicas, ItemSizeLimitProbe, NewConnectionProbe,
-    PipelineOptions, SinkEndpoint, SourceEndpoint, settings_of,
+    OpenedSink, OpenedSource, PipelineOptions, settings_of,
 };
 use driftless_core::model::{CheckFinding, Checkpoint, DataLayout, SourceTable};
 use driftless_core::polling_source;
@@ -17,7 +17,7 @@ use crate::{
     capacity_units, describe_table, iam_policy, preflight_checks, server_clock,
 };
 
-pub(crate) fn source(settings: &DynamoOptions, pipeline: &PipelineOptions<'_>) -> SourceEndpoint {
+pub(crate) fn source(settings: &DynamoOptions, pipeline: &PipelineOptions<'_>) -> OpenedSource {
     let access = access(
         settings,
         pipeline,
@@ -26,14 +26,14 @@ pub(crate) fn source(settings: &DynamoOptions, pipeline: &PipelineOptions<'_>) -
     );
     let source = Arc::new(DynamoSource::new(&access));
     let store = polling_source::observed(settings.place(), Arc::new(DynamoStore::new(&access)));
-    SourceEndpoint {
+    OpenedSource {
         policy: Some(iam_policy::policy(&options_in_region(&access))),
         inspector: Arc::new(DynamoInspector { access }),
-        ..SourceEndpoint::new(settings.place(), source, store)
+        ..OpenedSource::new(settings.place(), source, store)
     }
 }
 
-pub(crate) fn sink(settings: &DynamoOptions, pipeline: &PipelineOptions<'_>) -> SinkEndpoint {
+pub(crate) fn sink(settings: &DynamoOptions, pipeline: &PipelineOptions<'_>) -> OpenedSink {
     let access = access(settings, pipeline, DynamoPipelineSide::Sink, 1);
     let sink = Arc::new(DynamoSink::new(&access));
     let store = Arc::new(DynamoStore::new(&access));
@@ -47,7 +47,7 @@ pub(crate) fn sink(settings: &DynamoOptions, pipeline: &PipelineOptions<'_>) -> 
         }),
     };
     let options = options_in_region(&access);
-    SinkEndpoint {
+    OpenedSink {
         control: Some(Arc::new(access.clone())),
         scratch: Some(Arc::new(access.clone())),
         part: settings.table.clone(),
@@ -55,7 +55,7 @@ pub(crate) fn sink(settings: &DynamoOptions, pipeline: &PipelineOptions<'_>) -> 
         server_policy: Some(iam_policy::server_policy(&options)),
         capacity: Some(capacity),
         inspector: Arc::new(DynamoInspector { access }),
-        ..SinkEndpoint::new(settings.place(), sink, store)
+        ..OpenedSink::new(settings.place(), sink, store)
     }
 }
 

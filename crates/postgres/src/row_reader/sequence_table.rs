@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use driftless_core::error::Result;
 use driftless_core::model::{ChangeBatch, Position, SourceTable};
-use driftless_core::store::ScanRange;
+use driftless_core::row_store::ScanRange;
 
 use super::{PostgresStore, RangeBounds, StoreTableScope, TableReadPlan};
 use crate::catalog::ReplicatedTableScope;

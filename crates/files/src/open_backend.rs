@@ -4,30 +4,30 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use driftless_core::endpoint::{
-    BackendInspector, PipelineOptions, PipelineSide, SinkEndpoint, SourceEndpoint,
+    BackendInspector, OpenedSink, OpenedSource, PipelineOptions, PipelineSide,
 };
 use driftless_core::model::{CheckFinding, UnverifiedData};
 use driftless_core::source::BoxedFuture;
 
+use crate::config_keys::LogFolderOptions;
 use crate::log_folder::{self, LogFileListing, blocking, end_of_lines};
-use crate::settings::LogFolderOptions;
+use crate::row_reader::AuditLogFileStore;
 use crate::sink::AuditLogFileSink;
 use crate::source::AuditLogFileSource;
-use crate::store::AuditLogFileStore;
 
-pub(crate) fn source(options: &LogFolderOptions, pipeline: &PipelineOptions<'_>) -> SourceEndpoint {
+pub(crate) fn source(options: &LogFolderOptions, pipeline: &PipelineOptions<'_>) -> OpenedSource {
     let store = AuditLogFileStore::new(&options.path, PipelineSide::Source, &pipeline.state_dir);
     let source = AuditLogFileSource {
         store: store.clone(),
         pause: options.timing.periods.tick / 4,
     };
-    SourceEndpoint {
+    OpenedSource {
         inspector: Arc::new(LogFolderInspector(options.path.clone())),
-        ..SourceEndpoint::new(place(options), Arc::new(source), Arc::new(store))
+        ..OpenedSource::new(place(options), Arc::new(source), Arc::new(store))
     }
 }
 
-pub(crate) fn sink(options: &LogFolderOptions, pipeline: &PipelineOptions<'_>) -> SinkEndpoint {
+pub(crate) fn sink(options: &LogFolderOptions, pipeline: &PipelineOptions<'_>) -> OpenedSink {
     let store = AuditLogFileStore::new(&options.path, PipelineSide::Sink, &pipeline.state_dir);
     let sink = AuditLogFileSink {
         store: store.clone(),
@@ -39,9 +39,9 @@ pub(crate) fn sink(options: &LogFolderOptions, pipeline: &PipelineOptions<'_>) -
         patience: options.timing.limits.request,
         was_locked: Arc::default(),
     };
-    SinkEndpoint {
+    OpenedSink {
         control: Some(Arc::new(sink.clone())),
-        ..SinkEndpoint::new(place(options), Arc::new(sink), Arc::new(store))
+        ..OpenedSink::new(place(options), Arc::new(sink), Arc::new(store))
     }
 }
 

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use driftless_core::convert::column_reader::ColumnReader;
 use driftless_core::endpoint::{
-    BackendRegistration, EndpointSettings, PipelineOptions, PipelineSide, SinkEndpoint,
-    SourceCharacteristics, SourceEndpoint, settings_of,
+    BackendRegistration, EndpointSettings, OpenedSink, OpenedSource, PipelineOptions, PipelineSide,
+    SourceCharacteristics, settings_of,
 };
 use driftless_core::error::Result;
 use driftless_core::model::{DataLayout, DatasetKind, EventRetention};
@@ -14,7 +14,7 @@ use serde_json::Value;
 
 use crate::column_reader::PostgresColumnReader;
 use crate::connect::dsn_parser;
-use crate::{AuthMode, PostgresOptions, audit_codec, endpoint};
+use crate::{AuthMode, PostgresOptions, audit_codec, open_backend};
 
 /// The values of `auth_mode`.
 const AUTH_MODES: [(&str, AuthMode); 4] = [
@@ -165,12 +165,12 @@ impl EndpointSettings for PostgresOptions {
         self.pool.clear();
     }
 
-    fn open_source(&self, pipeline: &PipelineOptions<'_>) -> Result<SourceEndpoint> {
-        endpoint::source(self, pipeline)
+    fn open_source(&self, pipeline: &PipelineOptions<'_>) -> Result<OpenedSource> {
+        open_backend::source(self, pipeline)
     }
 
-    fn open_sink(&self, pipeline: &PipelineOptions<'_>) -> Result<SinkEndpoint> {
-        endpoint::sink(self, pipeline)
+    fn open_sink(&self, pipeline: &PipelineOptions<'_>) -> Result<OpenedSink> {
+        open_backend::sink(self, pipeline)
     }
 }
 

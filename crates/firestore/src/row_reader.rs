@@ -8,8 +8,8 @@ use std::sync::Arc;
 
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{ChangeBatch, ChangeOp, Position, SourceTable, UnixMicros};
+use driftless_core::row_store::{RowStore, ScanRange, between, bounds};
 use driftless_core::source::BoxedFuture;
-use driftless_core::store::{RowStore, ScanRange, between, bounds};
 use futures_util::future::try_join_all;
 
 use crate::api::structured_query::field_filter::Operator;

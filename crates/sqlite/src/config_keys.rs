@@ -5,15 +5,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use driftless_core::endpoint::{
-    BackendRegistration, EndpointSettings, PipelineOptions, PipelineSide, SinkEndpoint,
-    SourceCharacteristics, SourceEndpoint, settings_of,
+    BackendRegistration, EndpointSettings, OpenedSink, OpenedSource, PipelineOptions, PipelineSide,
+    SourceCharacteristics, settings_of,
 };
 use driftless_core::error::Result;
 use driftless_core::model::{DataLayout, DatasetKind};
 use driftless_core::yaml::ConfigSection;
 use serde_json::Value;
 
-use crate::{JournalMode, SqliteOptions, SynchronousMode, endpoint};
+use crate::{JournalMode, SqliteOptions, SynchronousMode, open_backend};
 
 pub(crate) fn read(
     keys: ConfigSection<'_>,
@@ -81,12 +81,12 @@ impl EndpointSettings for SqliteOptions {
         vec![("path", self.path.display().to_string().into())]
     }
 
-    fn open_source(&self, _: &PipelineOptions<'_>) -> Result<SourceEndpoint> {
-        endpoint::open_source(self)
+    fn open_source(&self, _: &PipelineOptions<'_>) -> Result<OpenedSource> {
+        open_backend::open_source(self)
     }
 
-    fn open_sink(&self, _: &PipelineOptions<'_>) -> Result<SinkEndpoint> {
-        endpoint::sink(self)
+    fn open_sink(&self, _: &PipelineOptions<'_>) -> Result<OpenedSink> {
+        open_backend::sink(self)
     }
 }
 

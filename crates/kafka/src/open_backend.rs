@@ -5,35 +5,35 @@ use std::time::Duration;
 
 use driftless_core::convert::column_reader::ItemColumns;
 use driftless_core::endpoint::{
-    BackendInspector, EndpointSettings, PipelineOptions, SinkEndpoint, SourceEndpoint, TopicReader,
+    BackendInspector, EndpointSettings, OpenedSink, OpenedSource, PipelineOptions, TopicReader,
     TopicWriter,
 };
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{
     CheckFinding, DataLayout, PartitionAssignment, TopicPartition, UnixMicros,
 };
+use driftless_core::row_store::RowStore;
 use driftless_core::source::BoxedFuture;
-use driftless_core::store::RowStore;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
+use crate::config_keys::KafkaSettings;
 use crate::partition_handle::PartitionHandle;
 use crate::row_index::TopicRowIndex;
-use crate::settings::KafkaSettings;
+use crate::row_reader::{CapturedHeartbeats, KafkaStore, TopicAccessRole};
 use crate::sink::{
     CapturedSourceCatalog, KafkaSink, {self},
 };
 use crate::source::KafkaSource;
-use crate::store::{CapturedHeartbeats, KafkaStore, TopicAccessRole};
 use crate::topic::KafkaTopic;
 use crate::topic::consumer_group::GroupConsumer;
-use crate::{convert, topic_admin};
+use crate::{item_codec, topic_admin};
 
 pub(crate) fn source(
     settings: &KafkaSettings,
     pipeline: &PipelineOptions<'_>,
-) -> Result<SourceEndpoint> {
+) -> Result<OpenedSource> {
     let slice = settings
         .slice
         .ok_or_else(|| Error::bug("cannot read a topic: no partition is chosen"))?;
@@ -60,10 +60,10 @@ pub(crate) fn source(
         index,
         role: role.clone(),
     };
-    Ok(SourceEndpoint {
+    Ok(OpenedSource {
         inspector: Arc::new(KafkaInspector { topic, role }),
         topic: Some(partition),
-        ..SourceEndpoint::new(
+        ..OpenedSource::new(
             format!("{place}/{}", slice.index),
             Arc::new(source),
             Arc::new(store),
@@ -71,10 +71,7 @@ pub(crate) fn source(
     })
 }
 
-pub(crate) fn sink(
-    settings: &KafkaSettings,
-    pipeline: &PipelineOptions<'_>,
-) -> Result<SinkEndpoint> {
+pub(crate) fn sink(settings: &KafkaSettings, pipeline: &PipelineOptions<'_>) -> Result<OpenedSink> {
     let (place, topic) = open(settings, pipeline)?;
     let index = Arc::new(TopicRowIndex::new(&topic, None, pipeline.state_dir.clone()));
     let catalog = Arc::new(catalog(topic.options.layout, pipeline)?);
@@ -90,10 +87,10 @@ pub(crate) fn sink(
         catalog: Arc::clone(&catalog),
         memory: pipeline.memory,
     };
-    Ok(SinkEndpoint {
+    Ok(OpenedSink {
         inspector: Arc::new(KafkaInspector { topic, role }),
         topic: Some(catalog),
-        ..SinkEndpoint::new(place, Arc::new(sink), Arc::new(store))
+        ..OpenedSink::new(place, Arc::new(sink), Arc::new(store))
     })
 }
 
@@ -131,7 +128,7 @@ fn catalog(layout: DataLayout, pipeline: &PipelineOptions<'_>) -> Result<Capture
     let backend = pipeline.source.backend();
     let no_columns = || Error::bug(format!("cannot read {backend} as columns"));
     let columns = match layout {
-        DataLayout::Cluster => Arc::new(ItemColumns(convert::item)),
+        DataLayout::Cluster => Arc::new(ItemColumns(item_codec::item)),
         DataLayout::Raw => pipeline.source.columns().ok_or_else(no_columns)?,
     };
     Ok(CapturedSourceCatalog {

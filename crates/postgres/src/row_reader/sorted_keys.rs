@@ -14,7 +14,7 @@
 
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{ChangeBatch, Position};
-use driftless_core::store::ScanRange;
+use driftless_core::row_store::ScanRange;
 use futures_util::TryStreamExt;
 
 use super::range_split::RangeBounds;

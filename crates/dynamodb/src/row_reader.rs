@@ -14,8 +14,8 @@ use std::time::Duration;
 
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{ChangeBatch, DataLayout, Position, PositionDerivation, SourceTable};
+use driftless_core::row_store::{RowStore, ScanRange, between, bounds};
 use driftless_core::source::BoxedFuture;
-use driftless_core::store::{RowStore, ScanRange, between, bounds};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 

@@ -8,8 +8,8 @@ use driftless_core::error::Result;
 use driftless_core::model::{
     ChangeBatch, ChangeOp, Position, PositionDerivation, SourceTable, versioned_document,
 };
+use driftless_core::row_store::{RowStore, ScanRange};
 use driftless_core::source::BoxedFuture;
-use driftless_core::store::{RowStore, ScanRange};
 use jiff::civil::Date;
 use parking_lot::Mutex;
 

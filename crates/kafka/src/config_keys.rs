@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use driftless_core::encryption_key;
 use driftless_core::endpoint::{
-    BackendRegistration, EndpointSettings, PipelineOptions, PipelineSide, SinkEndpoint,
-    SourceCharacteristics, SourceEndpoint, settings_of,
+    BackendRegistration, EndpointSettings, OpenedSink, OpenedSource, PipelineOptions, PipelineSide,
+    SourceCharacteristics, settings_of,
 };
 use driftless_core::error::Result;
 use driftless_core::model::{DataLayout, DatasetKind, TopicPartition, is_loopback};
@@ -15,7 +15,7 @@ use driftless_core::yaml::{ConfigSection, SecretString};
 use serde_json::Value;
 
 use crate::connect::KafkaConnectionSettings;
-use crate::endpoint;
+use crate::open_backend;
 use crate::record_format::KafkaRecordFormat;
 use crate::record_seal::TopicEncryptionKeys;
 use crate::topic::{KafkaTopic, TopicOptions};
@@ -288,11 +288,11 @@ impl EndpointSettings for KafkaSettings {
         Vec::new()
     }
 
-    fn open_source(&self, pipeline: &PipelineOptions<'_>) -> Result<SourceEndpoint> {
-        endpoint::source(self, pipeline)
+    fn open_source(&self, pipeline: &PipelineOptions<'_>) -> Result<OpenedSource> {
+        open_backend::source(self, pipeline)
     }
 
-    fn open_sink(&self, pipeline: &PipelineOptions<'_>) -> Result<SinkEndpoint> {
-        endpoint::sink(self, pipeline)
+    fn open_sink(&self, pipeline: &PipelineOptions<'_>) -> Result<OpenedSink> {
+        open_backend::sink(self, pipeline)
     }
 }

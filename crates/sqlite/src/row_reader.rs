@@ -8,8 +8,8 @@ use std::sync::Arc;
 
 use driftless_core::error::Result;
 use driftless_core::model::{ChangeBatch, Position, SourceTable};
+use driftless_core::row_store::{RowStore, ScanRange, between};
 use driftless_core::source::BoxedFuture;
-use driftless_core::store::{RowStore, ScanRange, between};
 use rusqlite::types::ValueRef;
 
 use crate::errors::translate_error;

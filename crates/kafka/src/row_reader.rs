@@ -6,8 +6,8 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{ChangeBatch, ChangeOp, DataLayout, Position, SourceTable};
+use driftless_core::row_store::{RowStore, ScanRange, TableFingerprint};
 use driftless_core::source::BoxedFuture;
-use driftless_core::store::{RowStore, ScanRange, TableFingerprint};
 
 use crate::capture_state::{TableId, TopicCaptureState};
 use crate::partition_handle::PartitionHandle;

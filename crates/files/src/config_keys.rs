@@ -4,8 +4,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use driftless_core::endpoint::{
-    BackendRegistration, EndpointSettings, PipelineOptions, PipelineSide, SinkEndpoint,
-    SourceCharacteristics, SourceEndpoint, settings_of,
+    BackendRegistration, EndpointSettings, OpenedSink, OpenedSource, PipelineOptions, PipelineSide,
+    SourceCharacteristics, settings_of,
 };
 use driftless_core::error::Result;
 use driftless_core::model::{DataLayout, DatasetKind, EventRetention};
@@ -13,7 +13,7 @@ use driftless_core::timing_settings::TimingSettings;
 use driftless_core::yaml::ConfigSection;
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 
-use crate::endpoint;
+use crate::open_backend;
 
 /// A folder with audit log files.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -129,11 +129,11 @@ impl EndpointSettings for LogFolderOptions {
         }
     }
 
-    fn open_source(&self, pipeline: &PipelineOptions<'_>) -> Result<SourceEndpoint> {
-        Ok(endpoint::source(self, pipeline))
+    fn open_source(&self, pipeline: &PipelineOptions<'_>) -> Result<OpenedSource> {
+        Ok(open_backend::source(self, pipeline))
     }
 
-    fn open_sink(&self, pipeline: &PipelineOptions<'_>) -> Result<SinkEndpoint> {
-        Ok(endpoint::sink(self, pipeline))
+    fn open_sink(&self, pipeline: &PipelineOptions<'_>) -> Result<OpenedSink> {
+        Ok(open_backend::sink(self, pipeline))
     }
 }

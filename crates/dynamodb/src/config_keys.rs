@@ -7,8 +7,8 @@ use std::sync::Arc;
 
 use driftless_core::convert::column_reader::ColumnReader;
 use driftless_core::endpoint::{
-    BackendRegistration, EndpointSettings, PipelineOptions, PipelineSide, SinkEndpoint,
-    SourceCharacteristics, SourceEndpoint, settings_of,
+    BackendRegistration, EndpointSettings, OpenedSink, OpenedSource, PipelineOptions, PipelineSide,
+    SourceCharacteristics, settings_of,
 };
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{DataLayout, DatasetKind, EventRetention, is_loopback};
@@ -16,7 +16,7 @@ use driftless_core::yaml::ConfigSection;
 use serde_json::Value;
 
 use crate::options::{DynamoBillingSetting, DynamoCaptureSetting};
-use crate::{BACKEND, DynamoOptions, DynamoPipelineSide, endpoint};
+use crate::{BACKEND, DynamoOptions, DynamoPipelineSide, open_backend};
 
 pub(crate) fn read(
     keys: ConfigSection<'_>,
@@ -215,12 +215,12 @@ impl EndpointSettings for DynamoOptions {
             .collect()
     }
 
-    fn open_source(&self, pipeline: &PipelineOptions<'_>) -> Result<SourceEndpoint> {
-        Ok(endpoint::source(self, pipeline))
+    fn open_source(&self, pipeline: &PipelineOptions<'_>) -> Result<OpenedSource> {
+        Ok(open_backend::source(self, pipeline))
     }
 
-    fn open_sink(&self, pipeline: &PipelineOptions<'_>) -> Result<SinkEndpoint> {
-        Ok(endpoint::sink(self, pipeline))
+    fn open_sink(&self, pipeline: &PipelineOptions<'_>) -> Result<OpenedSink> {
+        Ok(open_backend::sink(self, pipeline))
     }
 }
 

@@ -5,7 +5,7 @@
 //! key stay the same.
 
 use driftless_core::error::{Error, Result};
-use driftless_core::store;
+use driftless_core::row_store;
 
 /// The name of Teleport's table in range names. In the Teleport layout, `SourceTable::name` is empty.
 const TELEPORT: &str = "kv";
@@ -25,7 +25,7 @@ impl RangeBounds {
         let table = if table.is_empty() { TELEPORT } else { table };
         let from = self.from.as_deref().unwrap_or_default();
         let to = self.to.as_deref().unwrap_or_default();
-        format!("{table}/{}", store::between(from, to))
+        format!("{table}/{}", row_store::between(from, to))
     }
 
     /// Reads the table and the bounds from a name.
@@ -37,7 +37,7 @@ impl RangeBounds {
         let broken =
             || Error::corrupt("cannot resume a scan: the checkpoint has an invalid range name");
         let (table, bounds) = name.rsplit_once('/').ok_or_else(broken)?;
-        let (from, to) = store::bounds(bounds).ok_or_else(broken)?;
+        let (from, to) = row_store::bounds(bounds).ok_or_else(broken)?;
         let bound = |cursor: Vec<u8>| Some(cursor).filter(|cursor| !cursor.is_empty());
         let bounds = Self {
             from: bound(from),

@@ -3,15 +3,15 @@
 use std::sync::Arc;
 
 use driftless_core::endpoint::{
-    BackendInspector, DatabaseAdmin, EndpointSummary, NewConnectionProbe, PipelineOptions,
-    PipelineSide, ReplicationSlotAdmin, SchemaSyncScope, SinkEndpoint, SourceEndpoint, settings_of,
+    BackendInspector, DatabaseAdmin, EndpointSummary, NewConnectionProbe, OpenedSink, OpenedSource,
+    PipelineOptions, PipelineSide, ReplicationSlotAdmin, SchemaSyncScope, settings_of,
 };
 use driftless_core::error::{Error, ErrorKind, Result};
 use driftless_core::model::{
     CheckFinding, Checkpoint, DataLayout, FindingSeverity, SourceTable, UnverifiedData,
 };
+use driftless_core::row_store::RowStore;
 use driftless_core::source::BoxedFuture;
-use driftless_core::store::RowStore;
 
 use crate::admin::switchover_watcher::ServerSwitchoverWatcher;
 use crate::catalog::{CatalogReadPurpose, ReplicatedTableScope};
@@ -20,9 +20,9 @@ use crate::destination::DestinationDatabase;
 use crate::raw::schema::{self, SchemaSync};
 use crate::raw::schema_follower::SchemaCopyingDestination;
 use crate::raw::{align_schema, schema_objects, unverified_data};
+use crate::row_reader::PostgresStore;
 use crate::scratch_store::ScratchDatabases;
 use crate::sql_name::quoted;
-use crate::store::PostgresStore;
 use crate::table_definition::TableDefinition;
 use crate::{
     self as postgres, PostgresOptions, PostgresSink, PostgresSource, SessionSettings, admin,
@@ -55,7 +55,7 @@ fn options(settings: &PostgresOptions, pipeline: &PipelineOptions<'_>) -> Postgr
 pub(crate) fn source(
     settings: &PostgresOptions,
     pipeline: &PipelineOptions<'_>,
-) -> Result<SourceEndpoint> {
+) -> Result<OpenedSource> {
     let (place, server) = open(settings, pipeline, PipelineSide::Source)?;
     let source = Arc::new(PostgresSource::new(&server.options)?);
     let [store, followed] = server.stores()?;
@@ -67,18 +67,18 @@ pub(crate) fn source(
     };
     let store = Arc::new(store);
     let followed = Arc::new(followed.with_scripts_of(&source));
-    Ok(SourceEndpoint {
+    Ok(OpenedSource {
         followed,
         inspector: Arc::<PostgresInspector>::clone(&server),
         slot: Some(server),
-        ..SourceEndpoint::new(place, source, store)
+        ..OpenedSource::new(place, source, store)
     })
 }
 
 pub(crate) fn sink(
     settings: &PostgresOptions,
     pipeline: &PipelineOptions<'_>,
-) -> Result<SinkEndpoint> {
+) -> Result<OpenedSink> {
     let (place, server) = open(settings, pipeline, PipelineSide::Sink)?;
     let schema = match (
         &server.raw_source,
@@ -93,7 +93,7 @@ pub(crate) fn sink(
     let follower = Arc::new(SchemaCopyingDestination::new(destination, schema));
     let sink = Arc::new(PostgresSink::of(Arc::clone(&follower)));
     let [store, followed] = server.stores()?;
-    Ok(SinkEndpoint {
+    Ok(OpenedSink {
         followed: Arc::new(followed),
         inspector: Arc::<PostgresInspector>::clone(&server),
         database: Some(Arc::new(SinkDatabase {
@@ -102,7 +102,7 @@ pub(crate) fn sink(
         })),
         control: Some(Arc::<PostgresSink>::clone(&sink)),
         scratch: Some(Arc::new(ScratchDatabases(server.options.clone()))),
-        ..SinkEndpoint::new(place, sink, Arc::new(store))
+        ..OpenedSink::new(place, sink, Arc::new(store))
     })
 }
 
