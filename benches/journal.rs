@@ -29,8 +29,8 @@ use driftless_core::convert::RowConverter;
 use driftless_core::damage_policy::RawDamagePolicy;
 use driftless_core::error::Error;
 use driftless_core::model::{
-    ChangeBatch, ChangeOp, Checkpoint, OwnerId, PartitionId, PipelineId, Position,
-    PositionDerivation, SourceTable, StoredPipelineSettings,
+    ChangeBatch, ChangeOp, ChangePositionScheme, Checkpoint, OwnerId, PartitionId, PipelineId,
+    Position, SourceTable, StoredPipelineSettings,
 };
 use driftless_core::sink::CommitLimits;
 use driftless_core::source::{BoxedFuture, ChangeStream, Source};
@@ -239,7 +239,7 @@ impl SupplyTail {
         batch.begin(
             &CheapSource::partition(),
             place(self.given),
-            PositionDerivation::Ordinal,
+            ChangePositionScheme::Ordinal,
         );
         let table = batch.table(&self.table);
         while batch.bytes() < self.pool.batch_bytes() && self.given < *total {

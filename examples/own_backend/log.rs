@@ -3,7 +3,7 @@
 use driftless_core::batch_pool::BatchPool;
 use driftless_core::error::Error;
 use driftless_core::model::{
-    ChangeBatch, ChangeOp, Checkpoint, PartitionId, Position, PositionDerivation,
+    ChangeBatch, ChangeOp, ChangePositionScheme, Checkpoint, PartitionId, Position,
 };
 use driftless_core::source::{BoxedFuture, ChangeStream, Source};
 use tokio::sync::watch;
@@ -101,7 +101,7 @@ impl ChangeStream for LogTail {
             batch.begin(
                 &self.log.partition,
                 position(self.next),
-                PositionDerivation::Ordinal,
+                ChangePositionScheme::Ordinal,
             );
             let table = batch.table(&table());
             for (key, body) in &self.log.changes.borrow()[self.next..] {

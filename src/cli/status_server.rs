@@ -29,7 +29,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::telemetry;
-use crate::cli::page::page_history::StatusPageHistory;
+use crate::cli::page::status_page_history::StatusPageHistory;
 use crate::cli::page::{StatusPagePipeline, page};
 use crate::config::AnyPipeline;
 use crate::daemon::pipeline_runner::{PipelineRoster, PipelineRosterEntry};

@@ -28,7 +28,7 @@ use crate::daemon::pipeline_runner::{OpenedPipelines, PipelineRoster, PipelineRo
 use crate::daemon::verdict_monitor::ProtectionMonitor;
 use crate::daemon::{command_lock, primary_without_replica};
 use crate::pipeline::live_status::LiveStatus;
-use crate::pipeline::pipeline_builder::StopSignals;
+use crate::pipeline::pipeline_builder::PipelineStopTokens;
 use crate::recovery::cluster_sites::ClusterSites;
 use crate::recovery::execute::PromotionReceipts;
 use crate::recovery::observe::{ClusterView, CommandEvidence};
@@ -196,7 +196,7 @@ impl DaemonController {
             }
         }
 
-        let stops = StopSignals::below(stop);
+        let stops = PipelineStopTokens::below(stop);
         let (pipelines, idle) = self.open_term(plan)?;
         let running: Vec<_> = pipelines.statuses();
 

@@ -38,7 +38,7 @@ use crate::objects::{self, OpenObjectPipeline};
 use crate::pipeline::control_socket::{self, ControlRequest, ControlSocketServer, REPAIR_STOPPED};
 use crate::pipeline::live_status::LiveStatus;
 use crate::pipeline::open_pipeline::{FollowedSource, OpenPipeline};
-use crate::pipeline::pipeline_builder::{self, StopSignals, halt_on};
+use crate::pipeline::pipeline_builder::{self, PipelineStopTokens, halt_on};
 use crate::pipeline::pipeline_status::was_consistent;
 use crate::pipeline::progress_probe::inspect;
 use crate::pipeline::source_readers::{self, reader};
@@ -99,7 +99,12 @@ enum PipelineKind {
 impl OpenedPipelineJob {
     /// Runs the pipeline. If it fails, its history goes on for as long as one of its `peers` keeps the process alive.
     /// An auth server on the replica never ends a backup (P16).
-    async fn run(self, config: &Config, stops: StopSignals, peers: Vec<LiveStatus>) -> Result<()> {
+    async fn run(
+        self,
+        config: &Config,
+        stops: PipelineStopTokens,
+        peers: Vec<LiveStatus>,
+    ) -> Result<()> {
         let name = self.status.get().name;
         let leader = self.leader.clone();
         let term = stops.term.clone();
@@ -411,7 +416,7 @@ impl OpenedPipelines {
             job.stand_in = None;
             job.logins.clear();
         }
-        let stops = StopSignals::below(&CancellationToken::new());
+        let stops = PipelineStopTokens::below(&CancellationToken::new());
         let (statuses, ends): (Vec<_>, Vec<_>) = self
             .jobs
             .iter()
@@ -443,7 +448,7 @@ impl OpenedPipelines {
     ///
     /// # Errors
     /// The first error that ended a pipeline. It is returned once all pipelines have ended.
-    pub(crate) async fn run(self, stops: &StopSignals) -> Result<()> {
+    pub(crate) async fn run(self, stops: &PipelineStopTokens) -> Result<()> {
         // Objects stop last, so that they get the recordings that the last audit events announce.
         let stop_objects = if self.config.pipelines.is_empty() {
             stops.term.clone()
@@ -469,7 +474,7 @@ impl OpenedPipelines {
                 }
             };
             let config = Arc::clone(&self.config);
-            let stops = StopSignals {
+            let stops = PipelineStopTokens {
                 term,
                 ..stops.clone()
             };
@@ -536,7 +541,7 @@ async fn whenever_assigned(
     mut route: OpenPipeline,
     status: LiveStatus,
     leader: Option<LiveStatus>,
-    stops: StopSignals,
+    stops: PipelineStopTokens,
 ) -> Result<()> {
     let Some(topic) = route.source.topic.clone() else {
         return run_pipeline(config, &mut route, status, leader, &stops).await;
@@ -558,7 +563,7 @@ async fn whenever_assigned(
     // Join even after an error: the streams of other slices may have joined, and must leave with this one.
     let mut member = ConsumerGroupMember::join(topic.as_ref(), &status, stop.clone())?;
     while ended.is_ok() && member.wait().await {
-        let assigned = StopSignals {
+        let assigned = PipelineStopTokens {
             term: stop.child_token(),
             ..stops.clone()
         };
@@ -585,7 +590,7 @@ async fn run_pipeline(
     route: &mut OpenPipeline,
     status: LiveStatus,
     leader: Option<LiveStatus>,
-    stops: &StopSignals,
+    stops: &PipelineStopTokens,
 ) -> Result<()> {
     let id = route.id.clone();
     let named = |error: Error| {

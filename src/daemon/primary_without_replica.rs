@@ -19,7 +19,7 @@ use tokio_util::sync::CancellationToken;
 use crate::config::{AnyPipeline, Config};
 use crate::daemon::pipeline_runner::OpenedPipelines;
 use crate::pipeline::live_status::LiveStatus;
-use crate::pipeline::pipeline_builder::{StopSignals, halt_on};
+use crate::pipeline::pipeline_builder::{PipelineStopTokens, halt_on};
 use crate::pipeline_ownership;
 use crate::recovery::cluster_sites::ClusterSites;
 use crate::recovery::replication_direction;
@@ -89,7 +89,7 @@ pub(super) async fn protect(
                 return Ok(());
             }
 
-            let stops = StopSignals::below(stop);
+            let stops = PipelineStopTokens::below(stop);
             let pipelines = OpenedPipelines::open(&config, &[], &mut status_of)?;
             halt_on(lease.keep(), &stops.term, pipelines.run(&stops))
                 .await

@@ -29,7 +29,7 @@ use crate::objects::listing_schedule::ObjectListingSchedule;
 use crate::objects::{OpenObjectPipeline, problem, warnings};
 use crate::pipeline::control_socket::{self, ControlRequest, ControlSocketServer};
 use crate::pipeline::live_status::{LiveStatus, ObjectReplicaStatus};
-use crate::pipeline::pipeline_builder::{self, StopSignals};
+use crate::pipeline::pipeline_builder::{self, PipelineStopTokens};
 
 /// How often to poll the schedule, the announcements and the status.
 const POLL: Duration = Duration::from_millis(100);
@@ -76,7 +76,7 @@ pub(crate) async fn run(
     route: &OpenObjectPipeline,
     announcer: Option<RecordingAnnouncer>,
     leader: Option<LiveStatus>,
-    stops: StopSignals,
+    stops: PipelineStopTokens,
 ) -> Result<()> {
     let _ownership = match pipeline_builder::own(&route.local, &route.status, &stops.term).await {
         Err(error) if error.kind() == ErrorKind::Stopped => return Ok(()),
@@ -106,7 +106,7 @@ async fn follow(
     announcer: Option<RecordingAnnouncer>,
     leader: Option<LiveStatus>,
     relist: &Notify,
-    stops: &StopSignals,
+    stops: &PipelineStopTokens,
 ) -> Result<()> {
     tokio::select! {
         () = stops.term.cancelled() => return Ok(()),

@@ -27,14 +27,14 @@ const LOCK_POLL: Duration = Duration::from_millis(500);
 
 /// The two ways in which running pipelines are told to end.
 #[derive(Clone)]
-pub(crate) struct StopSignals {
+pub(crate) struct PipelineStopTokens {
     /// Cancelled when the process ends. The pipelines finish their writes, and clean up at the source.
     pub process: CancellationToken,
     /// Cancelled then, and when they make way for a command or for other pipelines.
     pub term: CancellationToken,
 }
 
-impl StopSignals {
+impl PipelineStopTokens {
     pub(crate) fn below(process: &CancellationToken) -> Self {
         Self {
             process: process.clone(),

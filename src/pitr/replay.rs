@@ -252,7 +252,7 @@ fn locate(
 
 #[cfg(test)]
 mod tests {
-    use driftless_core::model::{PartitionId, Position, PositionDerivation};
+    use driftless_core::model::{ChangePositionScheme, PartitionId, Position};
 
     use super::*;
 
@@ -262,7 +262,7 @@ mod tests {
         batch.begin(
             &PartitionId::new("p"),
             Position::Start,
-            PositionDerivation::Ordinal,
+            ChangePositionScheme::Ordinal,
         );
         let table = batch.table(&Arc::default());
         for key in [

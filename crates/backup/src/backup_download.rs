@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{
-    ChangeBatch, Checkpoint, PartitionId, Position, PositionDerivation, UnixMicros,
+    ChangeBatch, ChangePositionScheme, Checkpoint, PartitionId, Position, UnixMicros,
 };
 use driftless_journal::relay::{CapturePause, blocking};
 use driftless_journal::{
@@ -554,7 +554,7 @@ fn begin(
     )?;
     let mut first = ChangeBatch::unpooled();
     let (partition, position) = snapshot_position(id);
-    first.begin(&partition, position.clone(), PositionDerivation::Ordinal);
+    first.begin(&partition, position.clone(), ChangePositionScheme::Ordinal);
     first.resume_at(position);
     writer.append(&first, now)?;
     writer.append_note(

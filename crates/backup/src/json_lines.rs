@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{
-    ChangeBatch, ChangeOp, Checkpoint, PartitionId, Position, PositionDerivation, RowChange,
+    ChangeBatch, ChangeOp, ChangePositionScheme, Checkpoint, PartitionId, Position, RowChange,
     SourceTable, commit_time,
 };
 use driftless_journal::JournalItemReader;
@@ -345,7 +345,7 @@ impl BackupLineDecoder {
                 batch.begin(
                     &partition,
                     self.reached.get(&partition).clone(),
-                    PositionDerivation::Ordinal,
+                    ChangePositionScheme::Ordinal,
                 );
             }
             let body = line.take_body()?;

@@ -13,11 +13,11 @@ pub trait AppendOnlyPolicy: Send + Sync {
     fn covers(&self, table: &SourceTable) -> bool;
 
     /// Returns the age of a `row` of the sink at the time `now`.
-    fn age(&self, row: RowChange<'_>, now: UnixMicros) -> EventRetentionStage;
+    fn age(&self, row: RowChange<'_>, now: UnixMicros) -> EventExpiryStatus;
 
     /// Whether the sink must keep its `row`, which belongs to this `table` of the source, as it is.
     fn protects(&self, table: &SourceTable, row: RowChange<'_>, now: UnixMicros) -> bool {
-        self.covers(table) && self.age(row, now) != EventRetentionStage::Expired
+        self.covers(table) && self.age(row, now) != EventExpiryStatus::Expired
     }
 
     /// Whether the source must have the event in `row` throughout a comparison that begins at `now`. The row has the
@@ -39,7 +39,7 @@ pub trait AppendOnlyPolicy: Send + Sync {
 
 /// How far an event is through its retention.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum EventRetentionStage {
+pub enum EventExpiryStatus {
     /// Both sides must keep it.
     Current,
     /// The source may delete it, but the replica keeps it longer.

@@ -6,7 +6,7 @@ use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
 
 use crate::error::Result;
 use crate::model::{
-    ChangeBatch, PartitionId, Position, PositionDerivation, RowChange, SourceTable,
+    ChangeBatch, ChangePositionScheme, PartitionId, Position, RowChange, SourceTable,
 };
 use crate::row_store::{RowStore, ScanRange};
 
@@ -53,7 +53,7 @@ impl<'a> PageReader<'a> {
         page.begin(
             &PartitionId::new("!repair"),
             self.after.clone(),
-            PositionDerivation::Key,
+            ChangePositionScheme::Key,
         );
         let page = self
             .store

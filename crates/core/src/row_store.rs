@@ -88,8 +88,8 @@ pub trait RowStore: Send + Sync {
 
     /// Fills `batch` with puts: the rows of `range` after the position `after`, in scan order, up to about `fill_bytes`
     /// bytes. Marks the position of the last row in the batch, or [`Position::End`] if the range is done. The caller
-    /// must first call [`ChangeBatch::begin`] with [`crate::model::PositionDerivation::Key`]. The store may then change [`ChangeBatch::steps`]
-    /// to [`crate::model::PositionDerivation::Cursor`].
+    /// must first call [`ChangeBatch::begin`] with [`crate::model::ChangePositionScheme::Key`]. The store may then change [`ChangeBatch::steps`]
+    /// to [`crate::model::ChangePositionScheme::Cursor`].
     ///
     /// Each call returns one *page* of the scan. A row that does not change during the scan is in exactly one page. A
     /// row that is added after the first page may be missing. So if the store can change, start to follow its changes

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{ChangeBatch, DataLayout, Position, PositionDerivation, SourceTable};
+use driftless_core::model::{ChangeBatch, ChangePositionScheme, DataLayout, Position, SourceTable};
 use driftless_core::row_store::{RowStore, ScanRange, between, bounds};
 use driftless_core::source::BoxedFuture;
 use parking_lot::Mutex;
@@ -232,7 +232,7 @@ impl DynamoStore {
         fill_bytes: usize,
     ) -> Result<Position> {
         let index = batch.table(&range.table);
-        batch.steps = PositionDerivation::Cursor;
+        batch.steps = ChangePositionScheme::Cursor;
         let (segment, of) = segment_of(&range.name).ok_or_else(mismatch)?;
         let keys = DynamoKeyCodec::of(DataLayout::Raw, &range.table)?;
         let (mut number, mut start_after) = match parse_cursor(after)? {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use driftless_core::endpoint::PipelineSide;
 use driftless_core::error::Result;
 use driftless_core::model::{
-    ChangeBatch, ChangeOp, Position, PositionDerivation, SourceTable, versioned_document,
+    ChangeBatch, ChangeOp, ChangePositionScheme, Position, SourceTable, versioned_document,
 };
 use driftless_core::row_store::{RowStore, ScanRange};
 use driftless_core::source::BoxedFuture;
@@ -65,7 +65,7 @@ impl AuditLogFileStore {
         let mut files = self.files()?.unwrap_or_default();
         let table = batch.table(&self.table);
         files.sort_unstable_by(|one, other| one.name.cmp(&other.name));
-        batch.steps = PositionDerivation::Cursor;
+        batch.steps = ChangePositionScheme::Cursor;
         for file in files.iter().filter(|file| *file.name >= *name) {
             let last = file.read(&self.root, |opened| {
                 let mut lines = file.lines(opened, if file.name == name { offset } else { 0 })?;

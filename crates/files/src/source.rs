@@ -13,7 +13,7 @@ use driftless_core::background_stream::BackgroundChangeStream;
 use driftless_core::batch_pool::BatchPool;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{
-    ChangeBatch, ChangeOp, Checkpoint, PartitionId, Position, PositionDerivation,
+    ChangeBatch, ChangeOp, ChangePositionScheme, Checkpoint, PartitionId, Position,
 };
 use driftless_core::source::{BoxedFuture, ChangeStream, Source};
 use driftless_core::timing_settings::wall_clock;
@@ -176,7 +176,7 @@ impl LogFileFollower {
                 batch.begin(
                     &partition,
                     self.sent.get(&partition).clone(),
-                    PositionDerivation::Ordinal,
+                    ChangePositionScheme::Ordinal,
                 );
                 (batch, self) =
                     blocking(move || Ok((self.fill(&series, batch, fill_bytes)?, self))).await?;
@@ -324,7 +324,7 @@ mod tests {
             batch.begin(
                 &partition(&files[0].series),
                 Position::Start,
-                PositionDerivation::Ordinal,
+                ChangePositionScheme::Ordinal,
             );
             follower
                 .fill(&files, batch, usize::MAX)

@@ -14,7 +14,7 @@ use driftless_core::background_stream::BackgroundChangeStream;
 use driftless_core::batch_pool::BatchPool;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{
-    ChangeBatch, ChangeOp, Checkpoint, PartitionId, Position, PositionDerivation, SourceTable,
+    ChangeBatch, ChangeOp, ChangePositionScheme, Checkpoint, PartitionId, Position, SourceTable,
     UnixMicros,
 };
 use driftless_core::source::{
@@ -343,7 +343,7 @@ impl ChangeSetBatchSender {
         batch.begin(
             &self.partition,
             self.sent.clone(),
-            PositionDerivation::Ordinal,
+            ChangePositionScheme::Ordinal,
         );
         batch
     }

@@ -8,7 +8,7 @@
 use std::ops::Range;
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{ChangeBatch, Position, PositionDerivation};
+use driftless_core::model::{ChangeBatch, ChangePositionScheme, Position};
 
 /// A part of a batch: the indexes of its changes and of its resume points, and the position before them.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -51,7 +51,7 @@ impl BatchSubrange {
             begin
         } else if *reached == Position::End {
             batch.len()
-        } else if batch.steps != PositionDerivation::Ordinal {
+        } else if batch.steps != ChangePositionScheme::Ordinal {
             begin + partition_point(begin..end, |index| batch.position(index) <= *reached)
         } else if boundary.boundary() == reached.boundary() {
             let has = usize::try_from(reached.ordinal() - boundary.ordinal()).unwrap_or(usize::MAX);
@@ -112,8 +112,8 @@ impl BatchSubrange {
         let more = self.rows.end.saturating_sub(changes);
         match batch.steps {
             _ if more == 0 => at.clone(),
-            PositionDerivation::Ordinal => at.plus(more as u64),
-            PositionDerivation::Key | PositionDerivation::Cursor => {
+            ChangePositionScheme::Ordinal => at.plus(more as u64),
+            ChangePositionScheme::Key | ChangePositionScheme::Cursor => {
                 batch.position(self.rows.end - 1)
             }
         }
@@ -145,7 +145,7 @@ mod tests {
     use super::*;
 
     /// A batch that starts at `base`. In `plan`, a letter is a change of that key, and a number is a resume point.
-    fn batch(base: Position, steps: PositionDerivation, plan: &str) -> ChangeBatch {
+    fn batch(base: Position, steps: ChangePositionScheme, plan: &str) -> ChangeBatch {
         let mut batch = ChangeBatch::unpooled();
         batch.begin(&PartitionId::new("p"), base, steps);
         let table = batch.table(&Arc::default());
@@ -186,7 +186,7 @@ mod tests {
     #[test]
     fn changes_already_in_the_journal_are_skipped() {
         let at = |n: &str| Position::at(n);
-        let read = batch(at("10"), PositionDerivation::Ordinal, "a b 20 c 30 d e");
+        let read = batch(at("10"), ChangePositionScheme::Ordinal, "a b 20 c 30 d e");
         for (reached, expected) in [
             (at("10"), "@10 a b @20 c @30 d e"),
             (at("10").plus(1), "@10#1 b @20 c @30 d e"),
@@ -208,35 +208,38 @@ mod tests {
             assert_eq!(new(&read, reached.clone()), expected, "{reached}");
         }
         assert_eq!(
-            new(&batch(at("10"), PositionDerivation::Ordinal, ""), at("10")),
+            new(
+                &batch(at("10"), ChangePositionScheme::Ordinal, ""),
+                at("10")
+            ),
             "nothing"
         );
         assert_eq!(
             new(
-                &batch(at("10"), PositionDerivation::Ordinal, "20"),
+                &batch(at("10"), ChangePositionScheme::Ordinal, "20"),
                 at("15")
             ),
             "@15 @20"
         );
         assert_eq!(
             new(
-                &batch(at("10"), PositionDerivation::Ordinal, "20"),
+                &batch(at("10"), ChangePositionScheme::Ordinal, "20"),
                 at("35")
             ),
             "nothing"
         );
         assert_eq!(
             new(
-                &batch(at("10"), PositionDerivation::Ordinal, "20 a 30"),
+                &batch(at("10"), ChangePositionScheme::Ordinal, "20 a 30"),
                 at("15")
             ),
             "@15 @20 a @30"
         );
         // This batch begins within a transaction, after its first two changes.
-        let within = batch(at("10").plus(2), PositionDerivation::Ordinal, "c d 20");
+        let within = batch(at("10").plus(2), ChangePositionScheme::Ordinal, "c d 20");
         assert_eq!(new(&within, at("10").plus(3)), "@10#3 d @20");
         assert_eq!(new(&within, at("10").plus(1)), "PositionLost");
-        let keys = batch(at("a"), PositionDerivation::Key, "b c e");
+        let keys = batch(at("a"), ChangePositionScheme::Key, "b c e");
         assert_eq!(new(&keys, at("c")), "@c e");
         assert_eq!(new(&keys, at("d")), "@d e");
         assert_eq!(new(&keys, at("e")), "nothing");
@@ -246,7 +249,7 @@ mod tests {
     fn pieces_join_without_losing_changes() {
         let read = batch(
             Position::at("10"),
-            PositionDerivation::Ordinal,
+            ChangePositionScheme::Ordinal,
             "a b 20 c 30 d e",
         );
         for reached in [
@@ -284,7 +287,7 @@ mod tests {
     #[test]
     fn gap_error_names_both_positions() {
         let error = BatchSubrange::after(
-            &batch(Position::at("8"), PositionDerivation::Ordinal, ""),
+            &batch(Position::at("8"), ChangePositionScheme::Ordinal, ""),
             &Position::at("5"),
         )
         .unwrap_err();

@@ -620,7 +620,7 @@ let mut safe = 0;
         // Writing continues.
         let at = writer.reached().get(&partition()).clone();
         let mut batch = driftless_core::model::ChangeBatch::unpooled();
-        batch.begin(&partition(), at, driftless_core::model::PositionDerivation::Ordinal);
+        batch.begin(&partition(), at, driftless_core::model::ChangePositionScheme::Ordinal);
         batch.resume_at(place(9999));
         writer.append(&batch, 0).unwrap();
         writer.commit().unwrap();

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use driftless_core::error::{Error, ErrorKind};
 use driftless_core::model::{
-    ChangeBatch, ChangeOp, PartitionId, Position, PositionDerivation, SourceTable,
+    ChangeBatch, ChangeOp, ChangePositionScheme, PartitionId, Position, SourceTable,
 };
 
 use crate::faulty_disk::FaultyDisk;
@@ -93,7 +93,7 @@ fn batch(dice: &mut Dice, number: usize, at: Position) -> ChangeBatch {
     batch.begin(
         &PartitionId::new(format!("p{number}")),
         at,
-        PositionDerivation::Ordinal,
+        ChangePositionScheme::Ordinal,
     );
     for _ in 0..dice.roll(6) {
         let name = format!("t{}", dice.roll(3));
@@ -180,7 +180,7 @@ fn write(dice: &mut Dice) -> History {
             11 | 12 if snapshot.is_some() => {
                 let id = snapshot.unwrap();
                 let mut batch = batch(dice, 9, Position::Start);
-                batch.steps = PositionDerivation::Key;
+                batch.steps = ChangePositionScheme::Key;
                 writer.append_page(id, &batch, 0).unwrap();
                 lines(&mut wrote, &JournalReadOutcome::Page(id), &batch);
             }
@@ -461,7 +461,7 @@ fn reopen(history: &History, disk: &FaultyDisk, starts: &BTreeMap<u64, usize>, d
     more.begin(
         &PartitionId::new("p77"),
         Position::Start,
-        PositionDerivation::Ordinal,
+        ChangePositionScheme::Ordinal,
     );
     more.resume_at(Position::at("1"));
     writer.append(&more, 0).unwrap();

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{ChangeBatch, Checkpoint, PartitionId, Position, PositionDerivation};
+use driftless_core::model::{ChangeBatch, ChangePositionScheme, Checkpoint, PartitionId, Position};
 
 use crate::batch_subranges::BatchSubrange;
 use crate::faulty_disk::FaultyDisk;
@@ -262,7 +262,7 @@ fn continue_writing(disk: Arc<dyn JournalDisk>, keys: JournalKeyring) -> Result<
     batch.begin(
         &PartitionId::new("next"),
         Position::Start,
-        PositionDerivation::Ordinal,
+        ChangePositionScheme::Ordinal,
     );
     batch.resume_at(Position::at("1"));
     writer.append(&batch, 0)?;

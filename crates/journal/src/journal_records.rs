@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{
-    ChangeBatch, ChangeOp, Checkpoint, PartitionId, Position, PositionDerivation, RowChange,
+    ChangeBatch, ChangeOp, ChangePositionScheme, Checkpoint, PartitionId, Position, RowChange,
     SourceTable, UnixMicros,
 };
 
@@ -309,7 +309,7 @@ pub(crate) fn encode_run(
             body: row.body,
             extra: row.from,
         };
-        if batch.steps != PositionDerivation::Cursor {
+        if batch.steps != ChangePositionScheme::Cursor {
             put(out, stored);
             continue;
         }
@@ -325,11 +325,11 @@ pub(crate) fn encode_run(
     Ok(())
 }
 
-fn steps_number(steps: PositionDerivation) -> u8 {
+fn steps_number(steps: ChangePositionScheme) -> u8 {
     match steps {
-        PositionDerivation::Ordinal => 0,
-        PositionDerivation::Key => 1,
-        PositionDerivation::Cursor => 2,
+        ChangePositionScheme::Ordinal => 0,
+        ChangePositionScheme::Key => 1,
+        ChangePositionScheme::Cursor => 2,
     }
 }
 
@@ -498,7 +498,7 @@ pub(crate) struct ChangeRunDecoder {
     pub(crate) partition: PartitionId,
     /// The number of the snapshot, if this is one of its pages.
     pub(crate) snapshot: Option<u64>,
-    steps: PositionDerivation,
+    steps: ChangePositionScheme,
     /// The position before the first unread change.
     pub(crate) base: Position,
     /// The offset of the first unread mark in the records.
@@ -520,9 +520,9 @@ impl ChangeRunDecoder {
     ) -> Result<Self> {
         let head: ChangeRunHeader<'_> = take(rest)?;
         let steps = match head.steps {
-            0 => PositionDerivation::Ordinal,
-            1 => PositionDerivation::Key,
-            2 => PositionDerivation::Cursor,
+            0 => ChangePositionScheme::Ordinal,
+            1 => ChangePositionScheme::Key,
+            2 => ChangePositionScheme::Cursor,
             _ => return Err(Error::corrupt("a run has an unknown type of positions")),
         };
         let base = head.base.position()?;
@@ -632,7 +632,7 @@ fn fill_row(
     let table = tables.0.get(stored.table as usize);
     let table = batch
         .table(table.ok_or_else(|| Error::corrupt("a change names a table that is not defined"))?);
-    if batch.steps != PositionDerivation::Cursor {
+    if batch.steps != ChangePositionScheme::Cursor {
         batch.push_moved(
             op,
             stored.fresh,

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use driftless_core::model::{
-    ChangeBatch, ChangeOp, Checkpoint, PartitionId, Position, PositionDerivation, SourceTable,
+    ChangeBatch, ChangeOp, ChangePositionScheme, Checkpoint, PartitionId, Position, SourceTable,
 };
 use proptest::prelude::*;
 
@@ -16,7 +16,7 @@ use crate::record_codec::put;
 use crate::tests::*;
 use crate::*;
 
-fn begin(name: &str, base: Position, steps: PositionDerivation) -> ChangeBatch {
+fn begin(name: &str, base: Position, steps: ChangePositionScheme) -> ChangeBatch {
     let mut batch = ChangeBatch::unpooled();
     batch.begin(&PartitionId::new(name), base, steps);
     batch
@@ -33,9 +33,9 @@ fn table(name: &str, shape: &[u8]) -> Arc<SourceTable> {
 pub(crate) fn tail() -> Vec<ChangeBatch> {
     let mut all = Vec::new();
     // The pin: nothing happened up to this position, and there is no mark.
-    all.push(begin("pg/7/1/s", place(1), PositionDerivation::Ordinal));
+    all.push(begin("pg/7/1/s", place(1), ChangePositionScheme::Ordinal));
     // This batch has each operation, patches with and without an older key, and known and unknown times.
-    let mut batch = begin("pg/7/1/s", place(1), PositionDerivation::Ordinal);
+    let mut batch = begin("pg/7/1/s", place(1), ChangePositionScheme::Ordinal);
     let accounts = batch.table(&table("public.accounts", b"{\"version\":1}"));
     batch.push(ChangeOp::Put, true, accounts, b"a", b"body", 5);
     batch.push(ChangeOp::Put, false, accounts, b"", b"", 0);
@@ -61,20 +61,20 @@ pub(crate) fn tail() -> Vec<ChangeBatch> {
     batch.resume_at(place(4));
     all.push(batch);
     // Nothing happened up to this position.
-    let mut batch = begin("pg/7/1/s", place(4), PositionDerivation::Ordinal);
+    let mut batch = begin("pg/7/1/s", place(4), ChangePositionScheme::Ordinal);
     batch.resume_at(place(5));
     all.push(batch);
     // These three batches are one source transaction. The last batch holds only its end.
-    let mut batch = begin("pg/7/1/s", place(5), PositionDerivation::Ordinal);
+    let mut batch = begin("pg/7/1/s", place(5), ChangePositionScheme::Ordinal);
     let accounts = batch.table(&table("public.accounts", b"{\"version\":1}"));
     batch.push(ChangeOp::Put, false, accounts, b"x", b"1", 8);
     batch.push(ChangeOp::Put, false, accounts, b"y", b"2", 8);
     all.push(batch);
-    let mut batch = begin("pg/7/1/s", place(5).plus(2), PositionDerivation::Ordinal);
+    let mut batch = begin("pg/7/1/s", place(5).plus(2), ChangePositionScheme::Ordinal);
     let accounts = batch.table(&table("public.accounts", b"{\"version\":1}"));
     batch.push(ChangeOp::Put, false, accounts, b"z", b"3", 8);
     all.push(batch);
-    let mut batch = begin("pg/7/1/s", place(5).plus(3), PositionDerivation::Ordinal);
+    let mut batch = begin("pg/7/1/s", place(5).plus(3), ChangePositionScheme::Ordinal);
     batch.resume_at(place(6));
     all.push(batch);
     // A partition splits: it ends, and its children begin at their start. One child has no changes yet. The table has
@@ -82,7 +82,7 @@ pub(crate) fn tail() -> Vec<ChangeBatch> {
     let mut batch = begin(
         "arn:x/shard-1",
         Position::Start,
-        PositionDerivation::Ordinal,
+        ChangePositionScheme::Ordinal,
     );
     let kv = batch.table(&Arc::default());
     batch.push(ChangeOp::Put, false, kv, b"/nodes/default/x", &[0, 1, 2], 9);
@@ -91,7 +91,7 @@ pub(crate) fn tail() -> Vec<ChangeBatch> {
     let mut batch = begin(
         "arn:x/shard-2",
         Position::Start,
-        PositionDerivation::Ordinal,
+        ChangePositionScheme::Ordinal,
     );
     let kv = batch.table(&Arc::default());
     batch.push(ChangeOp::Delete, false, kv, b"/nodes/default/x", b"", 9);
@@ -100,14 +100,18 @@ pub(crate) fn tail() -> Vec<ChangeBatch> {
     all.push(begin(
         "arn:x/shard-3",
         Position::Start,
-        PositionDerivation::Ordinal,
+        ChangePositionScheme::Ordinal,
     ));
     all
 }
 
 /// Returns pages of two scans, one by key and one by cursor. The last page of each scan marks its end.
 pub(crate) fn pages() -> Vec<ChangeBatch> {
-    let mut by_key = begin("!snapshot/1//..", Position::Start, PositionDerivation::Key);
+    let mut by_key = begin(
+        "!snapshot/1//..",
+        Position::Start,
+        ChangePositionScheme::Key,
+    );
     let kv = by_key.table(&Arc::default());
     by_key.push(ChangeOp::Put, false, kv, b"/a", b"1", 0);
     by_key.push(ChangeOp::Put, false, kv, b"/b", b"2", 0);
@@ -115,13 +119,13 @@ pub(crate) fn pages() -> Vec<ChangeBatch> {
     let mut last = begin(
         "!snapshot/1//..",
         Position::at(b"/b"),
-        PositionDerivation::Key,
+        ChangePositionScheme::Key,
     );
     last.resume_at(Position::End);
     let mut by_cursor = begin(
         "!snapshot/1/public.t/..",
         Position::Start,
-        PositionDerivation::Cursor,
+        ChangePositionScheme::Cursor,
     );
     let t = by_cursor.table(&table("public.t", b"shape"));
     by_cursor.push_scanned(t, b"-1", b"body", b"7f");

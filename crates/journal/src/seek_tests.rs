@@ -2,7 +2,7 @@
 //! beginning or the end instead.
 
 use driftless_core::error::{Error, ErrorKind};
-use driftless_core::model::{ChangeBatch, Checkpoint, PartitionId, Position, PositionDerivation};
+use driftless_core::model::{ChangeBatch, ChangePositionScheme, Checkpoint, PartitionId, Position};
 
 use crate::faulty_disk::FaultyDisk;
 use crate::header_format::segment_name;
@@ -198,7 +198,7 @@ fn seek_by_checkpoint_starts_at_the_slowest_partition() {
             child.begin(
                 &PartitionId::new("c"),
                 Position::Start,
-                PositionDerivation::Ordinal,
+                ChangePositionScheme::Ordinal,
             );
             child.resume_at(place(5));
             wrote.push(child);
@@ -262,7 +262,7 @@ fn seek_within_a_transaction_returns_the_rest_of_it() {
         },
     );
     let mut batch = ChangeBatch::unpooled();
-    batch.begin(&partition(), place(1), PositionDerivation::Ordinal);
+    batch.begin(&partition(), place(1), ChangePositionScheme::Ordinal);
     let table = batch.table(&std::sync::Arc::default());
     for key in [b"a", b"b", b"c", b"d"] {
         batch.push(
@@ -371,7 +371,7 @@ fn gap_before_a_new_partition_is_reported() {
     other.begin(
         &PartitionId::new("z"),
         Position::Start,
-        PositionDerivation::Ordinal,
+        ChangePositionScheme::Ordinal,
     );
     other.resume_at(place(1));
     writer.append(&other, 0).unwrap();
@@ -397,7 +397,7 @@ fn checkpoint_may_keep_or_lack_a_forgotten_partition() {
     parent.begin(
         &PartitionId::new("a"),
         Position::Start,
-        PositionDerivation::Ordinal,
+        ChangePositionScheme::Ordinal,
     );
     parent.resume_at(Position::End);
     writer.append(&parent, 0).unwrap();

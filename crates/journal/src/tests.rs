@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use driftless_core::error::{Error, ErrorKind};
 use driftless_core::model::{
-    ChangeBatch, ChangeOp, Checkpoint, PartitionId, Position, PositionDerivation, SourceTable,
+    ChangeBatch, ChangeOp, ChangePositionScheme, Checkpoint, PartitionId, Position, SourceTable,
 };
 use proptest::prelude::*;
 
@@ -66,7 +66,7 @@ pub(crate) fn place(number: u32) -> Position {
 /// Returns a batch with one change, which leads from the position `number` to the next one.
 pub(crate) fn one(number: u32) -> ChangeBatch {
     let mut batch = ChangeBatch::unpooled();
-    batch.begin(&partition(), place(number), PositionDerivation::Ordinal);
+    batch.begin(&partition(), place(number), ChangePositionScheme::Ordinal);
     let table = batch.table(&Arc::new(SourceTable {
         name: "public.t0".into(),
         shape: vec![0; 3],
@@ -94,7 +94,7 @@ pub(crate) fn put(
     at: i64,
 ) -> ChangeBatch {
     let mut batch = ChangeBatch::unpooled();
-    batch.begin(partition, base, PositionDerivation::Ordinal);
+    batch.begin(partition, base, ChangePositionScheme::Ordinal);
     let table = batch.table(&Arc::default());
     batch.push(ChangeOp::Put, false, table, key, body, at);
     batch.resume_at(place(upto));
@@ -191,7 +191,7 @@ pub(crate) fn plans() -> impl Strategy<Value = Plan> {
 /// Builds the batch that `plan` describes. The positions of its marks count on from `number`.
 pub(crate) fn batch_of(plan: &Plan, number: &mut u32) -> ChangeBatch {
     let mut batch = ChangeBatch::unpooled();
-    batch.begin(&partition(), place(*number), PositionDerivation::Ordinal);
+    batch.begin(&partition(), place(*number), ChangePositionScheme::Ordinal);
     let name = |n: u8| {
         Arc::new(SourceTable {
             name: format!("public.t{n}"),
@@ -376,7 +376,7 @@ fn change_after_the_end_of_its_partition_is_refused() {
     let faulty = FaultyDisk::default();
     let writer = open(&faulty, options(1 << 20, None));
     let mut batch = ChangeBatch::unpooled();
-    batch.begin(&partition(), Position::Start, PositionDerivation::Ordinal);
+    batch.begin(&partition(), Position::Start, ChangePositionScheme::Ordinal);
     batch.resume_at(Position::End);
     let table = batch.table(&Arc::default());
     batch.push(ChangeOp::Put, false, table, b"k", b"", 0);
@@ -521,7 +521,7 @@ fn large_batch_is_written_in_frames_and_read_in_pieces() {
     batch.begin(
         &PartitionId::new("p"),
         Position::Start,
-        PositionDerivation::Ordinal,
+        ChangePositionScheme::Ordinal,
     );
     let table = batch.table(&Arc::default());
     for number in 0..5000u32 {
@@ -583,7 +583,7 @@ fn frames_are_packed_only_if_that_delays_nothing() {
             },
         );
         let mut batch = ChangeBatch::unpooled();
-        batch.begin(&partition(), place(0), PositionDerivation::Ordinal);
+        batch.begin(&partition(), place(0), ChangePositionScheme::Ordinal);
         let table = batch.table(&Arc::default());
         for _ in 0..rows {
             batch.push(ChangeOp::Put, false, table, b"k", &[b'x'; 1000], 0);

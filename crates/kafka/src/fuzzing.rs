@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use driftless_core::convert::column_reader::{ColumnReader as _, ItemColumns};
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{ChangeBatch, ChangeOp, DataLayout, PositionDerivation, RowChange};
+use driftless_core::model::{ChangeBatch, ChangeOp, ChangePositionScheme, DataLayout, RowChange};
 use driftless_core::timing_settings::TimingSettings;
 use memchr::memmem;
 
@@ -68,7 +68,7 @@ pub fn kafka_records(input: &[u8]) -> Result<()> {
     batch.begin(
         &state.partition(0),
         state.ends[0].position(),
-        PositionDerivation::Ordinal,
+        ChangePositionScheme::Ordinal,
     );
 
     let mut seal = topic.seal(&state);

@@ -10,7 +10,7 @@ use std::time::Duration;
 use driftless_core::batch_pool::BatchPool;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{
-    ChangeBatch, ChangeOp, Checkpoint, PartitionId, Position, PositionDerivation,
+    ChangeBatch, ChangeOp, ChangePositionScheme, Checkpoint, PartitionId, Position,
 };
 use driftless_core::source::{BoxedFuture, ChangeStream, Source};
 use rdkafka::Message as _;
@@ -187,7 +187,7 @@ impl PartitionFollower {
             let Some(mut batch) = runtime.block_on(take) else {
                 return Ok(());
             };
-            batch.begin(&self.id, self.sent.clone(), PositionDerivation::Ordinal);
+            batch.begin(&self.id, self.sent.clone(), ChangePositionScheme::Ordinal);
             self.table = None;
             while batch.resume_points().is_empty() && !out.is_closed() {
                 self.wait(reader, &mut batch)?;

@@ -26,7 +26,7 @@ use std::fmt::Display;
 use std::sync::Arc;
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{ChangeBatch, ChangeOp, Position, PositionDerivation, SourceTable};
+use driftless_core::model::{ChangeBatch, ChangeOp, ChangePositionScheme, Position, SourceTable};
 use driftless_core::row_store::{RowStore, ScanRange, TableFingerprint};
 use driftless_core::source::BoxedFuture;
 use futures_util::TryStreamExt;
@@ -417,7 +417,7 @@ impl PostgresStore {
             return Err(missing(table));
         };
         if !plan.shape.flat_key {
-            batch.steps = PositionDerivation::Cursor;
+            batch.steps = ChangePositionScheme::Cursor;
         }
         let frozen = self.sessions.is_frozen();
         if *after == Position::Start {

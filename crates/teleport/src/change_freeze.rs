@@ -18,14 +18,14 @@ const EVERYDAY: [&str; 8] = [
 
 /// A role that may change the cluster.
 #[derive(Clone, Debug)]
-pub struct RoleWithWriteAccess {
+pub struct TeleportWriterRole {
     /// The role's name.
     pub name: String,
     /// Whether the role may remove locks.
     pub may_unlock: bool,
 }
 
-impl RoleWithWriteAccess {
+impl TeleportWriterRole {
     /// Reads the resource of a role. Returns `None` if it may only read.
     pub(crate) fn of(role: &Value) -> Option<Self> {
         let has = |list: &Value, is: fn(&str) -> bool| {
@@ -64,7 +64,7 @@ impl RoleWithWriteAccess {
     }
 }
 
-/// Returns the shell command that removes the locks of [`RoleWithWriteAccess::lock`], and no other.
+/// Returns the shell command that removes the locks of [`TeleportWriterRole::lock`], and no other.
 pub fn unlock() -> String {
     let filter =
         format!(r#".[] | select(.spec.message == "{MESSAGE}") | "lock/" + .metadata.name"#);

@@ -18,7 +18,7 @@ use serde_json::Value;
 use uuid::Uuid;
 
 use crate::cert_authority::{CertAuthority, PrivateKeyStorage};
-use crate::change_freeze::RoleWithWriteAccess;
+use crate::change_freeze::TeleportWriterRole;
 use crate::filter::item_classes;
 use crate::resource_name;
 use crate::vital_items::{NAME, NEEDED, VitalItemSet};
@@ -276,9 +276,9 @@ pub async fn read_vitals(
 pub async fn writing_roles(
     store: &dyn RowStore,
     bodies: &dyn ItemBodyEditor,
-) -> Result<Vec<RoleWithWriteAccess>> {
+) -> Result<Vec<TeleportWriterRole>> {
     Ok(resources(store, bodies, &["/roles/"], |role| {
-        RoleWithWriteAccess::of(&role)
+        TeleportWriterRole::of(&role)
     })
     .await?
     .into_values()

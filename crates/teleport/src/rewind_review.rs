@@ -14,7 +14,7 @@ use serde_json::Value;
 
 use crate::catalog::{AccessEffect, part_of_user, resource_at, user_key};
 use crate::cert_authority::{CertAuthority, trusted_keys};
-use crate::change_freeze::RoleWithWriteAccess;
+use crate::change_freeze::TeleportWriterRole;
 use crate::resource_name::name;
 use crate::vital_items::{self, NAME, authority_type, private_keys, resource};
 
@@ -111,8 +111,7 @@ impl RewindComparison {
 
         match resource_at(row.key).map(|found| (found.kind_name, found.name)) {
             Some(("role", _)) => {
-                let role =
-                    RoleWithWriteAccess::of(&resource(&value)).filter(|role| role.may_unlock);
+                let role = TeleportWriterRole::of(&resource(&value)).filter(|role| role.may_unlock);
                 self.admin_roles.extend(role.map(|role| role.name));
             }
             Some(("user", Some(user))) if bot(row.key).is_none() && !user.starts_with('@') => {

@@ -16,9 +16,9 @@ use driftless_core::control_record::ControlRecordStore;
 use driftless_core::endpoint::{EndpointSettings, PipelineOptions, SourceSetupPermissions};
 use driftless_core::error::{ErrorKind, Result};
 use driftless_core::model::{
-    ChangeBatch, ChangeOp, ChangeSelection, Checkpoint, LaneClaim, LaneCommit, LaneRecord, OwnerId,
-    PartitionId, PipelineId, PipelineRecord, Position, PositionDerivation, SourceTable,
-    StoredPipelineSettings,
+    ChangeBatch, ChangeOp, ChangePositionScheme, ChangeSelection, Checkpoint, LaneClaim,
+    LaneCommit, LaneRecord, OwnerId, PartitionId, PipelineId, PipelineRecord, Position,
+    SourceTable, StoredPipelineSettings,
 };
 use driftless_core::row_store::RowStore;
 use driftless_core::sink::{Sink, SinkWriter};
@@ -103,7 +103,7 @@ impl ConformanceRig {
         batch.begin(
             &PartitionId::new("!row"),
             Position::Start,
-            PositionDerivation::Key,
+            ChangePositionScheme::Key,
         );
         let batch = self
             .store
@@ -120,7 +120,7 @@ impl ConformanceRig {
         batch.begin(
             &PartitionId::new("!row"),
             Position::Start,
-            PositionDerivation::Key,
+            ChangePositionScheme::Key,
         );
         let index = batch.table(&self.table().await);
         batch.push(ChangeOp::Delete, false, index, &self.key(key), b"", 0);
@@ -247,7 +247,7 @@ async fn all(store: &dyn RowStore, kind: RowKind) -> RowMap {
             page.begin(
                 &PartitionId::new("!scan"),
                 after.clone(),
-                PositionDerivation::Key,
+                ChangePositionScheme::Key,
             );
             let page = store.scan(&range, &after, page, 512).await.unwrap();
             for row in page.rows() {
@@ -549,7 +549,7 @@ pub async fn a_scan_resumes_after_any_key(rig: ConformanceRig) {
         page.begin(
             &PartitionId::new("!scan"),
             after.clone(),
-            PositionDerivation::Key,
+            ChangePositionScheme::Key,
         );
         let page = rig.store.scan(&range, &after, page, 1 << 20).await.unwrap();
         assert_eq!(page.row(0).key, first.as_bytes(), "after {after}");
@@ -598,7 +598,7 @@ pub async fn body_roundtrips_bit_for_bit(rig: ConformanceRig) {
         page.begin(
             &PartitionId::new("!scan"),
             Position::Start,
-            PositionDerivation::Key,
+            ChangePositionScheme::Key,
         );
         rows.push(Arc::new(
             rig.store

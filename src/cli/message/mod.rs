@@ -162,10 +162,10 @@ fn has_bare_code(text: &str) -> bool {
 
 /// A text for a person. Its parts may hold control characters, which are never written as such.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct UserMessage(Vec<MessagePart>);
+pub(super) struct UserMessage(Vec<UserMessagePart>);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum MessagePart {
+enum UserMessagePart {
     /// With the words that stand out, if any do.
     Sentence(String, Option<(TerminalColour, String)>),
     Field {
@@ -192,11 +192,11 @@ impl UserMessage {
     /// Returns a message of one sentence, in which the first `mark` stands out.
     pub(super) fn marked(colour: TerminalColour, mark: &str, sentence: impl Into<String>) -> Self {
         let mark = Some((colour, mark.to_owned()));
-        Self(vec![MessagePart::Sentence(sentence.into(), mark)])
+        Self(vec![UserMessagePart::Sentence(sentence.into(), mark)])
     }
 
     pub(super) fn sentence(&mut self, text: impl Into<String>) {
-        self.0.push(MessagePart::Sentence(text.into(), None));
+        self.0.push(UserMessagePart::Sentence(text.into(), None));
     }
 
     pub(super) fn blank_line(&mut self) {
@@ -205,7 +205,7 @@ impl UserMessage {
 
     /// Adds a line that is never broken: a command, or the row of a table.
     pub(super) fn verbatim(&mut self, line: impl Into<String>) {
-        self.0.push(MessagePart::Verbatim(line.into()));
+        self.0.push(UserMessagePart::Verbatim(line.into()));
     }
 
     /// Adds a detail of the sentence before it.
@@ -219,7 +219,7 @@ impl UserMessage {
     }
 
     fn push_field(&mut self, colour: Option<TerminalColour>, label: &str, value: String) {
-        self.0.push(MessagePart::Field {
+        self.0.push(UserMessagePart::Field {
             label: label.to_owned(),
             colour,
             value,
@@ -228,12 +228,12 @@ impl UserMessage {
 
     /// Adds what to do about the sentence before it, in words or as a line for a shell or a database.
     pub(super) fn advice(&mut self, text: &str) {
-        self.0.push(MessagePart::Advice(text.to_owned()));
+        self.0.push(UserMessagePart::Advice(text.to_owned()));
     }
 
     /// Adds a numbered step, and the commands that carry it out.
     pub(super) fn step(&mut self, number: usize, what: &str, commands: &[String]) {
-        self.0.push(MessagePart::Step(number, what.to_owned()));
+        self.0.push(UserMessagePart::Step(number, what.to_owned()));
         for command in commands {
             self.verbatim(format!("       {command}"));
         }
@@ -242,7 +242,7 @@ impl UserMessage {
     /// Adds a blank line and one line for each remedy, if there are any. The safest one comes first.
     pub(super) fn remedies(&mut self, all: &[RemedyCommand]) {
         if !all.is_empty() {
-            self.0.push(MessagePart::Remedies(all.to_vec()));
+            self.0.push(UserMessagePart::Remedies(all.to_vec()));
         }
     }
 
@@ -252,8 +252,9 @@ impl UserMessage {
 
     /// Removes the fields that the reader has just seen in `earlier`.
     pub(super) fn drop_fields_of(&mut self, earlier: &Self) {
-        self.0
-            .retain(|part| !matches!(part, MessagePart::Field { .. }) || !earlier.0.contains(part));
+        self.0.retain(|part| {
+            !matches!(part, UserMessagePart::Field { .. }) || !earlier.0.contains(part)
+        });
     }
 
     /// Returns the lines, each with its line feed.
@@ -262,7 +263,7 @@ impl UserMessage {
     }
 }
 
-impl MessagePart {
+impl UserMessagePart {
     fn render(&self, style: TerminalStyle) -> String {
         let highlight =
             |text: String, colour, mark: &str| text.replacen(mark, &style.paint(colour, mark), 1);

@@ -2,10 +2,10 @@
 //! from elsewhere. Its script fetches it again every second, and turns it red while that fails.
 
 mod line_chart;
-pub(super) mod page_history;
 mod recovery_window_chart;
 mod safeguards_panel;
 mod site_cards;
+pub(super) mod status_page_history;
 
 use std::time::Duration;
 
@@ -16,9 +16,9 @@ use jiff::Timestamp;
 use minijinja::{Environment, HtmlEscape, Value, context};
 
 use self::line_chart::chart;
-use self::page_history::StatusPageHistory;
 use self::recovery_window_chart::recovery_window;
 use self::site_cards::sites;
+use self::status_page_history::StatusPageHistory;
 use crate::cli::result_printer::number;
 use crate::pipeline::live_status::BackupStatus;
 use crate::pipeline::pipeline_status::{PipelineState, reasons, unready};

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use driftless_objects::object_layout::ObjectLayout;
 use driftless_teleport::cert_authority::CertAuthority;
-use driftless_teleport::change_freeze::{RoleWithWriteAccess, shell_word, unlock};
+use driftless_teleport::change_freeze::{TeleportWriterRole, shell_word, unlock};
 use driftless_teleport::cluster_summary::ClusterSummary;
 use driftless_teleport::filter::item_classes::ItemClass;
 use serde::Serialize;
@@ -32,7 +32,7 @@ fn step(what: impl Into<String>, commands: impl IntoIterator<Item = String>) -> 
 pub(super) fn all(
     config: &Config,
     receipt: &PromotionReceipt,
-    roles: &[RoleWithWriteAccess],
+    roles: &[TeleportWriterRole],
 ) -> Vec<OperatorStep> {
     let mut all = Vec::new();
     let host = receipt.contents.own().find(|one| one.kind == "host");
@@ -289,13 +289,13 @@ fn rotation(host: &CertAuthority, remove_proc: Option<String>) -> Option<Operato
 
 fn freeze(
     operator: Option<&str>,
-    roles: &[RoleWithWriteAccess],
+    roles: &[TeleportWriterRole],
     is_failback: bool,
 ) -> Vec<OperatorStep> {
     let locks: Vec<_> = roles
         .iter()
         .filter(|role| Some(&*role.name) != operator)
-        .map(RoleWithWriteAccess::lock)
+        .map(TeleportWriterRole::lock)
         .collect();
     let lift = step("To lift a change freeze:", [unlock()]);
     let who = match operator {

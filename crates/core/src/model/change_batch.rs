@@ -7,9 +7,9 @@
 //! **Positions.** The *resume points* of a batch are the positions from which the source can resume: the ends of its
 //! transactions. A change between two resume points gets its position in one of three ways:
 //!
-//! - [`PositionDerivation::Ordinal`]: the previous mark, plus the number of changes since that resume point.
-//! - [`PositionDerivation::Key`]: the change's own key. For scans, where a count would not work: a second scan may find other rows.
-//! - [`PositionDerivation::Cursor`]: an encoding of the key that sorts in scan order. For scans that are not in bytewise key order.
+//! - [`ChangePositionScheme::Ordinal`]: the previous mark, plus the number of changes since that resume point.
+//! - [`ChangePositionScheme::Key`]: the change's own key. For scans, where a count would not work: a second scan may find other rows.
+//! - [`ChangePositionScheme::Cursor`]: an encoding of the key that sorts in scan order. For scans that are not in bytewise key order.
 //!
 //! Changes after the last resume point belong to a source transaction that is still open. A sink may stage them, but
 //! must not commit them as if they were complete.
@@ -100,7 +100,7 @@ pub struct PackedChange {
     table: u16,
     key: ArenaSpan,
     body: ArenaSpan,
-    /// The row's previous key, if `moved` is set. A batch with [`PositionDerivation::Cursor`] stores the cursor here instead.
+    /// The row's previous key, if `moved` is set. A batch with [`ChangePositionScheme::Cursor`] stores the cursor here instead.
     from: ArenaSpan,
     at: UnixMicros,
 }
@@ -138,7 +138,7 @@ pub struct BatchResumePoint {
 
 /// How to find the position of a change between two resume points.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
-pub enum PositionDerivation {
+pub enum ChangePositionScheme {
     /// The last resume point before the change, plus the number of changes since then.
     #[default]
     Ordinal,
@@ -181,7 +181,7 @@ pub struct ChangeBatch {
     /// The partition that the changes belong to.
     pub partition: PartitionId,
     /// How to find positions between marks.
-    pub steps: PositionDerivation,
+    pub steps: ChangePositionScheme,
     /// The position before the first change.
     base: Position,
     buffers: BatchBuffers,
@@ -257,7 +257,7 @@ impl ChangeBatch {
 
     /// Sets the partition, the position `base` at which the batch begins, and how to find positions between marks. Must
     /// come before the first change.
-    pub fn begin(&mut self, partition: &PartitionId, base: Position, steps: PositionDerivation) {
+    pub fn begin(&mut self, partition: &PartitionId, base: Position, steps: ChangePositionScheme) {
         assert!(
             self.is_empty() && self.buffers.points.is_empty(),
             "a batch must be empty when `begin` is called"
@@ -352,14 +352,14 @@ impl ChangeBatch {
         delete.by_client = true;
     }
 
-    /// Appends a row that a scan found, as a put with a cursor. Only for batches with [`PositionDerivation::Cursor`], which the
+    /// Appends a row that a scan found, as a put with a cursor. Only for batches with [`ChangePositionScheme::Cursor`], which the
     /// store sets before the first change.
     ///
     /// The cursor grows bytewise from row to row and is never empty. It depends on the row's key alone, so that every
     /// scan finds a row at the same position.
     pub fn push_scanned(&mut self, table: u16, key: &[u8], body: &[u8], cursor: &[u8]) {
         debug_assert!(
-            self.steps == PositionDerivation::Cursor,
+            self.steps == ChangePositionScheme::Cursor,
             "the batch must use `Steps::Cursor`"
         );
         self.push_moved(ChangeOp::Put, false, table, key, body, Some(cursor), 0);
@@ -516,16 +516,16 @@ impl ChangeBatch {
             .map(|index| self.row(index))
     }
 
-    /// Returns the position right after the change at `index`. With [`PositionDerivation::Ordinal`] that is always the previous mark
+    /// Returns the position right after the change at `index`. With [`ChangePositionScheme::Ordinal`] that is always the previous mark
     /// plus a count of changes. Even the last change of a transaction does not get the position of the next resume
     /// point.
     pub fn position(&self, index: usize) -> Position {
         match self.steps {
-            PositionDerivation::Key => Position::at(self.row(index).key),
-            PositionDerivation::Cursor => {
+            ChangePositionScheme::Key => Position::at(self.row(index).key),
+            ChangePositionScheme::Cursor => {
                 Position::at(self.buffers.changes[index].from.of(&self.buffers.arena))
             }
-            PositionDerivation::Ordinal => {
+            ChangePositionScheme::Ordinal => {
                 let before = self
                     .buffers
                     .points
@@ -573,7 +573,7 @@ mod tests {
         batch.begin(
             &PartitionId::new("p"),
             Position::at("10").plus(2),
-            PositionDerivation::Ordinal,
+            ChangePositionScheme::Ordinal,
         );
         let table = batch.table(&Arc::default());
         for key in ["a", "b", "c", "d"] {
@@ -594,9 +594,9 @@ mod tests {
         batch.begin(
             &PartitionId::new("!snapshot/1/t"),
             Position::Start,
-            PositionDerivation::Key,
+            ChangePositionScheme::Key,
         );
-        batch.steps = PositionDerivation::Cursor;
+        batch.steps = ChangePositionScheme::Cursor;
         let table = batch.table(&Arc::default());
         batch.push_scanned(table, b"-1", b"body", b"7f");
         batch.push_scanned(table, b"1", b"", b"81");

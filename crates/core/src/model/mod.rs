@@ -26,7 +26,7 @@ pub use brake_hold::{
 };
 pub use change_batch::{
     BatchBuffers, BatchResumePoint, BufferRecycler, ChangeBatch, ChangeEdit, ChangeOp,
-    ChangeReplacementParts, PackedChange, PositionDerivation, RowChange, SourceTable,
+    ChangePositionScheme, ChangeReplacementParts, PackedChange, RowChange, SourceTable,
 };
 pub use check_finding::{CheckFinding, FindingSeverity, UnverifiedData};
 pub use checkpoint::Checkpoint;

@@ -22,7 +22,7 @@ use self::row_digests::{PolledChange, RowDigests};
 use crate::batch_pool::BatchPool;
 use crate::error::{Error, ErrorKind, Result};
 use crate::model::{
-    ChangeBatch, ChangeEdit, ChangeOp, Checkpoint, PartitionId, Position, PositionDerivation,
+    ChangeBatch, ChangeEdit, ChangeOp, ChangePositionScheme, Checkpoint, PartitionId, Position,
 };
 use crate::page_reader::PageReader;
 use crate::row_store::{RowStore, ScanRange};
@@ -137,13 +137,13 @@ static ALL: Mutex<Vec<(String, Weak<Mutex<PollingSourceState>>)>> = Mutex::new(V
 pub fn observed(name: String, store: Arc<dyn RowStore>) -> Arc<dyn RowStore> {
     Arc::new(TransformedRows::new(
         store,
-        &(Arc::new(ReadTrackingTransform(name)) as Arc<dyn RowTransform>),
+        &(Arc::new(PolledRowRecorder(name)) as Arc<dyn RowTransform>),
     ))
 }
 
-struct ReadTrackingTransform(String);
+struct PolledRowRecorder(String);
 
-impl RowTransform for ReadTrackingTransform {
+impl RowTransform for PolledRowRecorder {
     fn before_tail(&self, from: &Checkpoint) -> Option<Arc<dyn RowTransform>> {
         let series = ALL
             .lock()
@@ -496,7 +496,7 @@ impl PollingScanner {
         batch.begin(
             &series.partition,
             series.sent.clone(),
-            PositionDerivation::Ordinal,
+            ChangePositionScheme::Ordinal,
         );
         let table = batch.table(&pass.range.table);
         let found = series.digests.changes;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use aws_sdk_dynamodbstreams::types::Record;
 use driftless_core::batch_pool::BatchPool;
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{ChangeBatch, Position, PositionDerivation, SourceTable};
+use driftless_core::model::{ChangeBatch, ChangePositionScheme, Position, SourceTable};
 use driftless_core::row_store::RowStore as _;
 use tokio::sync::mpsc;
 
@@ -61,7 +61,7 @@ impl StreamBatchFiller {
                 waiting.begin(
                     &shard_offset::partition(&self.arn, shard),
                     at.position(),
-                    PositionDerivation::Ordinal,
+                    ChangePositionScheme::Ordinal,
                 );
             }
             let table = waiting.table(&self.table);
@@ -158,7 +158,7 @@ impl StreamBatchFiller {
         batch.begin(
             &shard_offset::partition(&self.arn, shard),
             from,
-            PositionDerivation::Ordinal,
+            ChangePositionScheme::Ordinal,
         );
         batch
     }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use aws_sdk_dynamodb::primitives::{Blob, DateTime};
 use aws_sdk_dynamodbstreams::types::{Identity, StreamRecord};
-use driftless_core::model::{PartitionId, PositionDerivation};
+use driftless_core::model::{ChangePositionScheme, PartitionId};
 
 use super::*;
 use crate::table_definition::KeyAttributeDefinition;
@@ -42,7 +42,7 @@ fn batch() -> (ChangeBatch, u16) {
     batch.begin(
         &PartitionId::new("p"),
         ShardOffset::begin(0).position(),
-        PositionDerivation::Ordinal,
+        ChangePositionScheme::Ordinal,
     );
     let table = batch.table(&Arc::default());
     (batch, table)

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use driftless_core::error::ErrorKind;
 use driftless_core::model::{
-    ChangeBatch, ChangeOp, PartitionId, PipelineId, Position, PositionDerivation,
+    ChangeBatch, ChangeOp, ChangePositionScheme, PartitionId, PipelineId, Position,
 };
 use driftless_core::row_store::RowStore as _;
 use driftless_core::sink::Sink as _;
@@ -256,7 +256,7 @@ async fn scans_return_each_row_once_despite_refused_and_short_pages() {
             page.begin(
                 &PartitionId::new("!scan"),
                 after.clone(),
-                PositionDerivation::Key,
+                ChangePositionScheme::Key,
             );
             let page = store.scan(&range, &after, page, 2_000).await.unwrap();
             seen.extend(

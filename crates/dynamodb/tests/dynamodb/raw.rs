@@ -1,7 +1,7 @@
 //! Scans of any table, and the limits of a commit to one.
 
 use driftless_core::error::ErrorKind;
-use driftless_core::model::{ChangeBatch, DataLayout, PartitionId, Position, PositionDerivation};
+use driftless_core::model::{ChangeBatch, ChangePositionScheme, DataLayout, PartitionId, Position};
 use driftless_core::row_store::RowStore as _;
 use driftless_core::sink::Sink as _;
 use driftless_dynamodb::{DynamoPipelineSide, DynamoSink, DynamoStore, DynamoTableClient};
@@ -65,10 +65,10 @@ async fn a_segmented_scan_resumes_after_any_row_without_repeats() {
             page.begin(
                 &PartitionId::new("!scan"),
                 after.clone(),
-                PositionDerivation::Key,
+                ChangePositionScheme::Key,
             );
             let page = store.scan(&range, &after, page, 3_000).await.unwrap();
-            assert_eq!(page.steps, PositionDerivation::Cursor);
+            assert_eq!(page.steps, ChangePositionScheme::Cursor);
             assert!(*page.upto() > after, "each page advances");
             after = page.upto().clone();
             for row in page.rows() {

@@ -1,6 +1,6 @@
 //! How many requests it takes to read a cluster's table, as a whole or by keys.
 
-use driftless_core::model::{ChangeBatch, PartitionId, Position, PositionDerivation};
+use driftless_core::model::{ChangeBatch, ChangePositionScheme, PartitionId, Position};
 use driftless_core::row_store::RowStore as _;
 use driftless_dynamodb::{DynamoPipelineSide, DynamoStore, DynamoTableClient};
 use driftless_testkit::boto::{DynamoServer, simulated, value};
@@ -60,7 +60,7 @@ async fn a_page_takes_at_most_two_queries() {
         page.begin(
             &PartitionId::new("p"),
             after.clone(),
-            PositionDerivation::Key,
+            ChangePositionScheme::Key,
         );
         let page = store.scan(&range, &after, page, BYTES).await.unwrap();
         assert!(page.bytes() < 2 * BYTES, "{} bytes", page.bytes());

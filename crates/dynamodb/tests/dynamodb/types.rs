@@ -137,7 +137,7 @@ async fn first_key(store: &DynamoStore) -> Vec<u8> {
     page.begin(
         &driftless_core::model::PartitionId::new("!scan"),
         driftless_core::model::Position::Start,
-        driftless_core::model::PositionDerivation::Key,
+        driftless_core::model::ChangePositionScheme::Key,
     );
     let page = store
         .scan(

@@ -123,7 +123,7 @@ impl ChangedKeyWindow {
 mod tests {
     use std::sync::Arc;
 
-    use driftless_core::model::{PartitionId, Position, PositionDerivation};
+    use driftless_core::model::{ChangePositionScheme, PartitionId, Position};
 
     use super::*;
 
@@ -133,7 +133,7 @@ mod tests {
         batch.begin(
             &PartitionId::new("p"),
             Position::Start,
-            PositionDerivation::Ordinal,
+            ChangePositionScheme::Ordinal,
         );
         let table = batch.table(&Arc::default());
         batch.push(ChangeOp::Put, false, table, b"put", b"", 0);
@@ -160,7 +160,7 @@ mod tests {
         batch.begin(
             &PartitionId::new("p"),
             Position::Start,
-            PositionDerivation::Ordinal,
+            ChangePositionScheme::Ordinal,
         );
         let table = batch.table(&Arc::default());
         for (key, body) in [

@@ -184,7 +184,7 @@ fn close_window(dispatcher: &mut LaneDispatcher, mut rows: ChangeBatch) -> Resul
 mod tests {
     use std::sync::Arc;
 
-    use driftless_core::model::PositionDerivation;
+    use driftless_core::model::ChangePositionScheme;
 
     use super::*;
     use crate::flow::commit_frontier::CommitFrontier;
@@ -197,7 +197,7 @@ mod tests {
         batch.begin(
             &PartitionId::new("p"),
             Position::at([to - 1]),
-            PositionDerivation::Ordinal,
+            ChangePositionScheme::Ordinal,
         );
         let table = batch.table(&Arc::default());
         batch.push(ChangeOp::Delete, false, table, key.as_bytes(), b"", 0);
@@ -217,7 +217,7 @@ mod tests {
             rows.begin(
                 &PartitionId::new("!repair"),
                 Position::Start,
-                PositionDerivation::Key,
+                ChangePositionScheme::Key,
             );
             let table = rows.table(&Arc::default());
             rows.push(ChangeOp::Put, false, table, b"a", b"old", 0);

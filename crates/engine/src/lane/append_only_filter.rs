@@ -8,7 +8,7 @@
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
-use driftless_core::append_only_policy::{AppendOnlyPolicy, EventRetentionStage, TamperAlarm};
+use driftless_core::append_only_policy::{AppendOnlyPolicy, EventExpiryStatus, TamperAlarm};
 use driftless_core::control_record::{ControlRecord, ControlRecordStore};
 use driftless_core::convert::RowConverter;
 use driftless_core::error::Result;
@@ -132,19 +132,19 @@ impl AppendOnlyFilter {
 
             match (change.op, event.map(|event| self.log.age(event, now))) {
                 (ChangeOp::Clear, _) => attempts.truncates += 1,
-                (ChangeOp::Put, None | Some(EventRetentionStage::Expired)) => {
+                (ChangeOp::Put, None | Some(EventExpiryStatus::Expired)) => {
                     events.insert(change.key, change);
                     last_allowed.insert(change.key, index);
                 }
-                (ChangeOp::Delete, Some(EventRetentionStage::Expired)) => {
+                (ChangeOp::Delete, Some(EventExpiryStatus::Expired)) => {
                     events.remove(change.key);
                     last_allowed.insert(change.key, index);
                 }
                 (ChangeOp::Delete, None) if self.log.is_early_delete(change) => {
                     attempts.deletes += 1
                 }
-                (ChangeOp::Delete, None | Some(EventRetentionStage::ExpiredAtSource)) => {}
-                (ChangeOp::Delete, Some(EventRetentionStage::Current)) => attempts.deletes += 1,
+                (ChangeOp::Delete, None | Some(EventExpiryStatus::ExpiredAtSource)) => {}
+                (ChangeOp::Delete, Some(EventExpiryStatus::Current)) => attempts.deletes += 1,
                 (ChangeOp::Put | ChangeOp::Patch, _) => attempts.updates += 1,
             }
         }

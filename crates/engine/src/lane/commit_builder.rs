@@ -10,7 +10,7 @@
 //! larger group in pieces. The position after a piece has an ordinal: the number of changes since the last mark.
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{ChangeBatch, PartitionId, Position, PositionDerivation, RowChange};
+use driftless_core::model::{ChangeBatch, ChangePositionScheme, PartitionId, Position, RowChange};
 
 use crate::lane::LaneStateMachine;
 use crate::lane::lane_router::{LaneBatchShare, LaneWork};
@@ -341,8 +341,9 @@ pub(crate) fn new_rows<'b>(
 /// Then the lane has received no change of that transaction.
 fn has_passed(reached: &Position, batch: &ChangeBatch, at: usize, upto: Option<&Position>) -> bool {
     let position = batch.position(at);
-    let between =
-        || batch.steps == PositionDerivation::Ordinal && position.boundary() != reached.boundary();
+    let between = || {
+        batch.steps == ChangePositionScheme::Ordinal && position.boundary() != reached.boundary()
+    };
     position <= *reached && !upto.is_some_and(|upto| upto > reached && between())
 }
 

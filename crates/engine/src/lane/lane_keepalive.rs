@@ -125,7 +125,7 @@ impl LaneKeepalive {
 #[cfg(test)]
 mod tests {
     use driftless_core::model::{
-        ChangeBatch, LaneRecord, PartitionId, Position, PositionDerivation,
+        ChangeBatch, ChangePositionScheme, LaneRecord, PartitionId, Position,
     };
     use driftless_core::sink::CommitLimits;
     use driftless_testkit::memory;
@@ -163,7 +163,7 @@ mod tests {
                 } else {
                     Position::at([seq])
                 };
-                batch.begin(&PartitionId::new("p"), base, PositionDerivation::Ordinal);
+                batch.begin(&PartitionId::new("p"), base, ChangePositionScheme::Ordinal);
                 seq += 1;
                 batch.resume_at(Position::at([seq]));
                 lane.push(LaneWork::Share(LaneBatchShare {

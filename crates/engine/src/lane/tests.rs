@@ -1,6 +1,6 @@
 //! Tests of a lane: when it sends a commit, what the commit contains, and what is staged.
 
-use driftless_core::model::{ChangeBatch, PositionDerivation, RowChange};
+use driftless_core::model::{ChangeBatch, ChangePositionScheme, RowChange};
 use driftless_testkit::memory;
 
 use super::*;
@@ -29,7 +29,7 @@ fn share(seq: u64, from: u8, to: u8) -> LaneWork {
     } else {
         Position::at([from])
     };
-    batch.begin(&PartitionId::new("p"), base, PositionDerivation::Ordinal);
+    batch.begin(&PartitionId::new("p"), base, ChangePositionScheme::Ordinal);
     batch.resume_at(Position::at([to]));
     LaneWork::Share(LaneBatchShare {
         seq,
@@ -112,7 +112,7 @@ fn lane_at_an_idle_position_takes_the_next_replayed_transaction() {
     batch.begin(
         &PartitionId::new("p"),
         Position::at([1]),
-        PositionDerivation::Ordinal,
+        ChangePositionScheme::Ordinal,
     );
     let table = batch.table(&Arc::default());
     batch.push(ChangeOp::Put, false, table, b"old", b"v", NOW);
@@ -138,7 +138,7 @@ fn lane_drops_a_replayed_transaction_that_it_has_committed() {
     batch.begin(
         &PartitionId::new("p"),
         Position::at([1]),
-        PositionDerivation::Ordinal,
+        ChangePositionScheme::Ordinal,
     );
     let table = batch.table(&Arc::default());
     batch.push(ChangeOp::Put, false, table, b"a", b"older", NOW);
@@ -168,7 +168,7 @@ fn puts(seq: u64, from: u8, keys: &[&str], at: UnixMicros, closed: bool) -> Lane
     } else {
         Position::at([from])
     };
-    batch.begin(&PartitionId::new("p"), base, PositionDerivation::Ordinal);
+    batch.begin(&PartitionId::new("p"), base, ChangePositionScheme::Ordinal);
     let table = batch.table(&Arc::default());
     for key in keys {
         batch.push(
@@ -299,7 +299,7 @@ fn transaction_is_staged_only_if_its_end_is_late() {
     batch.begin(
         &PartitionId::new("p"),
         Position::Start.plus(1),
-        PositionDerivation::Ordinal,
+        ChangePositionScheme::Ordinal,
     );
     let table = batch.table(&Arc::default());
     batch.push(ChangeOp::Put, false, table, b"b", b"", NOW);
@@ -380,7 +380,7 @@ fn without_staging_only_a_large_transaction_is_split() {
     rest.begin(
         &PartitionId::new("p"),
         Position::at([1]).plus(2),
-        PositionDerivation::Ordinal,
+        ChangePositionScheme::Ordinal,
     );
     let table = rest.table(&Arc::default());
     rest.push(ChangeOp::Put, false, table, b"c", b"v", NOW);
@@ -427,7 +427,7 @@ fn repeated_old_position_does_not_end_an_open_transaction() {
         batch.begin(
             &PartitionId::new("p"),
             Position::at([from]),
-            PositionDerivation::Ordinal,
+            ChangePositionScheme::Ordinal,
         );
         batch.resume_at(Position::at([upto]));
         LaneWork::Share(LaneBatchShare {
@@ -514,7 +514,7 @@ fn expired_put_deletes_the_row_in_the_sink() {
 /// Returns a share that ends the open transaction with `closing` changes, and begins the next with one.
 fn straddling(seq: u8, base: Position, closing: u8) -> LaneBatchShare {
     let mut batch = ChangeBatch::unpooled();
-    batch.begin(&PartitionId::new("p"), base, PositionDerivation::Ordinal);
+    batch.begin(&PartitionId::new("p"), base, ChangePositionScheme::Ordinal);
     let table = batch.table(&Arc::default());
     (0..closing).for_each(|n| batch.push(ChangeOp::Put, false, table, &[seq, n], b"v", NOW));
     batch.resume_at(Position::at([seq]));
@@ -556,7 +556,7 @@ fn commit_goes_on_across_a_batch_that_lies_within_a_transaction() {
         middle.begin(
             &PartitionId::new("p"),
             first.batch.position(2),
-            PositionDerivation::Ordinal,
+            ChangePositionScheme::Ordinal,
         );
         let table = middle.table(&Arc::default());
         (0..middle_rows).for_each(|n| middle.push(ChangeOp::Put, false, table, &[2, n], b"v", NOW));
@@ -581,13 +581,13 @@ fn commit_goes_on_across_a_batch_that_lies_within_a_transaction() {
 
 #[test]
 fn rows_that_a_tail_repeats_are_not_new() {
-    use driftless_core::model::{ChangeBatch, PositionDerivation};
+    use driftless_core::model::{ChangeBatch, ChangePositionScheme};
 
     let mut batch = ChangeBatch::unpooled();
     batch.begin(
         &PartitionId::new("p"),
         Position::at("10"),
-        PositionDerivation::Ordinal,
+        ChangePositionScheme::Ordinal,
     );
     let table = batch.table(&Arc::default());
     batch.push(ChangeOp::Put, false, table, b"closed", b"", 0);

@@ -8,8 +8,8 @@ use driftless_core::batch_pool::BatchPool;
 use driftless_core::error::Result;
 use driftless_core::failpoint;
 use driftless_core::model::{
-    ChangeBatch, Checkpoint, CheckpointMarker, FullScanId, PartitionId, Position,
-    PositionDerivation,
+    ChangeBatch, ChangePositionScheme, Checkpoint, CheckpointMarker, FullScanId, PartitionId,
+    Position,
 };
 use driftless_core::row_store::{RowStore, ScanRange};
 use driftless_core::source::BoxedFuture;
@@ -195,7 +195,7 @@ fn page(
         batch.begin(
             &walk.range(&range.name),
             after.clone(),
-            PositionDerivation::Key,
+            ChangePositionScheme::Key,
         );
         let scan = store.scan(&range, &after, batch, pool.batch_bytes());
         let batch = waiting("the source to return a page of rows", scan).await?;

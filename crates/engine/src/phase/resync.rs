@@ -16,7 +16,7 @@ use driftless_core::batch_pool::BatchPool;
 use driftless_core::error::Result;
 use driftless_core::failpoint;
 use driftless_core::model::{
-    ChangeBatch, ChangeOp, Checkpoint, FullScanId, PartitionId, Position, PositionDerivation,
+    ChangeBatch, ChangeOp, ChangePositionScheme, Checkpoint, FullScanId, PartitionId, Position,
     SourceTable,
 };
 use driftless_core::row_store::{RowStore, ScanRange};
@@ -430,7 +430,7 @@ impl<'a> ResyncComparer<'a> {
         page.begin(
             &PartitionId::new("!repair"),
             after.clone(),
-            PositionDerivation::Key,
+            ChangePositionScheme::Key,
         );
         let page = store
             .scan(range, after, page, self.pool.batch_bytes() / 2)
@@ -448,7 +448,7 @@ impl<'a> ResyncComparer<'a> {
         rows.begin(
             &PartitionId::new("!repair"),
             Position::Start,
-            PositionDerivation::Ordinal,
+            ChangePositionScheme::Ordinal,
         );
         rows
     }

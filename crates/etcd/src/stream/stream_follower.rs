@@ -17,7 +17,7 @@ use driftless_core::backoff::RetryBackoff;
 use driftless_core::batch_pool::BatchPool;
 use driftless_core::error::{Error, ErrorKind, Result};
 use driftless_core::model::{
-    ChangeBatch, ChangeOp, PartitionId, Position, PositionDerivation, SourceTable, UnixMicros,
+    ChangeBatch, ChangeOp, ChangePositionScheme, PartitionId, Position, SourceTable, UnixMicros,
 };
 use driftless_core::source::BoxedFuture;
 use driftless_core::telemetry::names;
@@ -479,7 +479,7 @@ impl EtcdWatchFollower {
             batch.begin(
                 &self.partition,
                 self.base.clone(),
-                PositionDerivation::Ordinal,
+                ChangePositionScheme::Ordinal,
             );
             self.batch = Some(batch);
         }

@@ -7,7 +7,7 @@ mod reading;
 mod tailing;
 mod writing;
 
-use driftless_core::model::{ChangeBatch, DataLayout, PartitionId, Position, PositionDerivation};
+use driftless_core::model::{ChangeBatch, ChangePositionScheme, DataLayout, PartitionId, Position};
 use driftless_core::row_store::RowStore;
 use driftless_etcd::row_body::EtcdRowBody;
 use driftless_etcd::{EtcdCluster, EtcdOptions, EtcdPipelineSide, EtcdStore};
@@ -74,7 +74,7 @@ async fn scan(store: &dyn RowStore, ranges: usize, bytes: usize) -> Vec<ScannedR
             page.begin(
                 &PartitionId::new("!scan"),
                 after.clone(),
-                PositionDerivation::Key,
+                ChangePositionScheme::Key,
             );
             let page = store.scan(&range, &after, page, bytes).await.unwrap();
             assert!(*page.upto() > after, "each page advances");

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use driftless_core::error::ErrorKind;
-use driftless_core::model::{ChangeBatch, PartitionId, Position, PositionDerivation};
+use driftless_core::model::{ChangeBatch, ChangePositionScheme, PartitionId, Position};
 use driftless_core::row_store::RowStore;
 use driftless_etcd::EtcdOptions;
 use driftless_testkit::etcd::{
@@ -174,7 +174,7 @@ async fn every_key_is_scanned_once_for_any_number_of_ranges() {
                 page.begin(
                     &PartitionId::new("!scan"),
                     Position::Start,
-                    PositionDerivation::Key,
+                    ChangePositionScheme::Key,
                 );
                 let page = reads
                     .scan(range, &Position::Start, page, usize::MAX)
@@ -275,7 +275,7 @@ async fn a_snapshot_is_consistent_until_it_is_compacted() {
             page.begin(
                 &PartitionId::new("!scan"),
                 after.clone(),
-                PositionDerivation::Key,
+                ChangePositionScheme::Key,
             );
             (after, page)
         };

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use driftless_core::error::{Error, ErrorKind};
 use driftless_core::model::{
-    ChangeBatch, ChangeOp, ChangeSelection, Checkpoint, DataLayout, LaneClaim, LaneCommit,
-    LaneRecord, OwnerId, PartitionId, PipelineId, Position, PositionDerivation,
+    ChangeBatch, ChangeOp, ChangePositionScheme, ChangeSelection, Checkpoint, DataLayout,
+    LaneClaim, LaneCommit, LaneRecord, OwnerId, PartitionId, PipelineId, Position,
     StoredPipelineSettings, UnixMicros,
 };
 use driftless_core::sink::{Sink, SinkWriter};
@@ -79,7 +79,7 @@ fn changes(rows: &[TestChange<'_>]) -> ChangeSelection {
     batch.begin(
         &PartitionId::new("!row"),
         Position::Start,
-        PositionDerivation::Key,
+        ChangePositionScheme::Key,
     );
     let table = batch.table(&Arc::default());
     for (op, key, value, expires) in rows {

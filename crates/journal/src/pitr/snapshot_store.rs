@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{ChangeBatch, Position, PositionDerivation, SourceTable};
+use driftless_core::model::{ChangeBatch, ChangePositionScheme, Position, SourceTable};
 use driftless_core::row_store::{RowStore, ScanRange};
 use driftless_core::source::BoxedFuture;
 use parking_lot::Mutex;
@@ -89,7 +89,7 @@ impl SnapshotStore {
             Some((at, walk)) if at == *after => walk,
             _ => SnapshotScan::open(&inner.disk, &inner.keys, frame.max(inner.snapshot.began))?,
         };
-        batch.steps = PositionDerivation::Cursor;
+        batch.steps = ChangePositionScheme::Cursor;
         let mut last = None;
         while batch.bytes() < fill {
             let Some((page, first)) = walk.next(&inner.snapshot, fill.min(FILL))? else {

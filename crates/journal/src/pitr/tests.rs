@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use driftless_core::model::{
-    ChangeBatch, ChangeOp, PartitionId, Position, PositionDerivation, SourceTable,
+    ChangeBatch, ChangeOp, ChangePositionScheme, PartitionId, Position, SourceTable,
 };
 use driftless_core::row_store::RowStore;
 use proptest::prelude::*;
@@ -25,7 +25,7 @@ type Transaction = (i64, usize);
 /// has its own frame. A change's key is the number of its transaction.
 fn write(writer: &JournalWriter, first: u32, all: &[Transaction], cut: usize) {
     let mut batch = ChangeBatch::unpooled();
-    batch.begin(&partition(), spot(first), PositionDerivation::Ordinal);
+    batch.begin(&partition(), spot(first), ChangePositionScheme::Ordinal);
     let table = Arc::default();
     for (number, (at, changes)) in (first..).zip(all) {
         for change in 0..*changes {
@@ -33,7 +33,7 @@ fn write(writer: &JournalWriter, first: u32, all: &[Transaction], cut: usize) {
                 let at = batch.reached();
                 append(writer, &batch);
                 batch = ChangeBatch::unpooled();
-                batch.begin(&partition(), at, PositionDerivation::Ordinal);
+                batch.begin(&partition(), at, ChangePositionScheme::Ordinal);
             }
             let table = batch.table(&table);
             batch.push(
@@ -148,7 +148,7 @@ fn end_is_the_last_transaction_boundary() {
     write(&writer, 0, &[(5, 2), (6, 0), (7, 1)], 2);
     assert_eq!(find(&faulty, &RecoveryTarget::End).at, at(spot(3)));
     let mut open_one = ChangeBatch::unpooled();
-    open_one.begin(&partition(), spot(3), PositionDerivation::Ordinal);
+    open_one.begin(&partition(), spot(3), ChangePositionScheme::Ordinal);
     let table = open_one.table(&Arc::default());
     open_one.push(ChangeOp::Put, false, table, b"3", b"", 8);
     append(&writer, &open_one);
@@ -180,7 +180,7 @@ fn internal_tables_have_no_time_and_are_not_listed() {
     let faulty = FaultyDisk::default();
     let writer = open(&faulty, options(400, None));
     let mut batch = ChangeBatch::unpooled();
-    batch.begin(&partition(), spot(0), PositionDerivation::Ordinal);
+    batch.begin(&partition(), spot(0), ChangePositionScheme::Ordinal);
     let own = batch.table(&Arc::default());
     let beside = batch.table(&Arc::new(SourceTable {
         name: "!beside".into(),
@@ -394,7 +394,7 @@ fn with_pages(faulty: &FaultyDisk) -> JournalSnapshot {
         batch.begin(
             &PartitionId::new(format!("!snapshot/1/t{}", page / 3)),
             Position::Start,
-            PositionDerivation::Key,
+            ChangePositionScheme::Key,
         );
         let table = batch.table(&name(page as usize / 3));
         for row in 0..5 {
@@ -425,7 +425,7 @@ async fn page(pages: &SnapshotStore, after: &Position, fill: usize) -> ChangeBat
     batch.begin(
         &PartitionId::new("!snapshot/1/.."),
         after.clone(),
-        PositionDerivation::Key,
+        ChangePositionScheme::Key,
     );
     pages.scan(&range, after, batch, fill).await.unwrap()
 }
@@ -672,7 +672,7 @@ fn latest_time_of_a_point_is_not_that_of_a_later_change_in_its_frame() {
     let writer = open(&faulty, options(4_000, None));
     for (number, time) in [(0, 5), (1, 6), (2, 9)] {
         let mut batch = ChangeBatch::unpooled();
-        batch.begin(&partition(), spot(number), PositionDerivation::Ordinal);
+        batch.begin(&partition(), spot(number), ChangePositionScheme::Ordinal);
         let table = batch.table(&Arc::default());
         batch.push(ChangeOp::Put, false, table, b"key", b"value", time);
         batch.resume_at(spot(number + 1));

@@ -3,7 +3,7 @@
 //! A pipeline has a fixed number of batches. With one frame in each, its commits would be a quarter of their size.
 
 use driftless_core::error::Result;
-use driftless_core::model::{ChangeBatch, PositionDerivation};
+use driftless_core::model::{ChangeBatch, ChangePositionScheme};
 
 use crate::{JournalReadOutcome, JournalReader};
 
@@ -53,7 +53,7 @@ impl BacklogBatchJoiner {
 
     fn continues(&self, batch: &ChangeBatch) -> bool {
         self.next.partition == batch.partition
-            && [batch.steps, self.next.steps] == [PositionDerivation::Ordinal; 2]
+            && [batch.steps, self.next.steps] == [ChangePositionScheme::Ordinal; 2]
             && *self.next.base() == batch.reached()
     }
 }
@@ -98,7 +98,7 @@ mod tests {
             batch.begin(
                 &PartitionId::new(partition),
                 Position::Start,
-                PositionDerivation::Ordinal,
+                ChangePositionScheme::Ordinal,
             );
             let table = batch.table(&Arc::default());
             for n in 1..=1_500_u32 {

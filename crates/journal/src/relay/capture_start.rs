@@ -6,7 +6,7 @@
 //! the source allows, because destinations that connect later may need all changes.
 
 use driftless_core::error::{Error, ErrorKind, Result};
-use driftless_core::model::{ChangeBatch, Checkpoint, PartitionId, Position, PositionDerivation};
+use driftless_core::model::{ChangeBatch, ChangePositionScheme, Checkpoint, PartitionId, Position};
 use driftless_core::source::{BoxedFuture, ChangeStream};
 
 use super::shared_capture_state::copy_of;
@@ -206,7 +206,7 @@ impl JournalRelay {
                 .filter(|(_, position)| **position != Position::End)
             {
                 let mut batch = ChangeBatch::unpooled();
-                batch.begin(partition, position.clone(), PositionDerivation::Ordinal);
+                batch.begin(partition, position.clone(), ChangePositionScheme::Ordinal);
                 batch.resume_at(position.clone());
                 writer.append(&batch, now)?;
             }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 
 use driftless_core::model::{
-    ChangeBatch, ChangeOp, PartitionId, Position, PositionDerivation, SourceTable,
+    ChangeBatch, ChangeOp, ChangePositionScheme, PartitionId, Position, SourceTable,
 };
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -143,7 +143,7 @@ impl ChangeStream for Link {
                     continue;
                 }
                 let mut batch = self.pool.take().await;
-                batch.begin(partition, base.clone(), PositionDerivation::Ordinal);
+                batch.begin(partition, base.clone(), ChangePositionScheme::Ordinal);
                 if let Some(change) = change {
                     let table = batch.table(&Arc::new(SourceTable::default()));
                     batch.push(

@@ -21,7 +21,7 @@ use driftless_core::batch_pool::BatchPool;
 use driftless_core::convert::ItemCodec;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{
-    ChangeBatch, Checkpoint, PartitionId, Position, PositionDerivation, SourceTable, UnixMicros,
+    ChangeBatch, ChangePositionScheme, Checkpoint, PartitionId, Position, SourceTable, UnixMicros,
 };
 use driftless_core::row_store::RowStore;
 use driftless_core::source::Source;
@@ -548,7 +548,7 @@ impl SnapshotTaker {
             let mut after = Position::Start;
             while after != Position::End {
                 let mut batch = pool.take().await;
-                batch.begin(&partition, after.clone(), PositionDerivation::Key);
+                batch.begin(&partition, after.clone(), ChangePositionScheme::Key);
                 let asked = Instant::now();
                 let mut batch = store.scan(&range, &after, batch, fill).await?;
                 fill = if asked.elapsed() >= FAR.0 {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use driftless_core::model::{
-    ChangeBatch, ChangeOp, PartitionId, Position, PositionDerivation, SourceTable,
+    ChangeBatch, ChangeOp, ChangePositionScheme, PartitionId, Position, SourceTable,
 };
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -146,7 +146,11 @@ impl ChangeStream for Counting {
                 head.changed().await.unwrap();
             }
             let mut batch = self.pool.take().await;
-            batch.begin(&partition(), position(self.at), PositionDerivation::Ordinal);
+            batch.begin(
+                &partition(),
+                position(self.at),
+                ChangePositionScheme::Ordinal,
+            );
             let table = batch.table(&Arc::new(SourceTable::default()));
             self.at += 1;
             let key = format!("{}", self.at % 7);

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{ChangeBatch, ChangeOp, PositionDerivation, SourceTable};
+use driftless_core::model::{ChangeBatch, ChangeOp, ChangePositionScheme, SourceTable};
 use parking_lot::Mutex;
 use tokio_postgres::Row;
 use tokio_postgres::types::Type;
@@ -290,7 +290,7 @@ impl TableReadPlan {
             return Ok(());
         }
         debug_assert!(
-            batch.steps == PositionDerivation::Cursor,
+            batch.steps == ChangePositionScheme::Cursor,
             "raw keys do not grow in scan order"
         );
         scratch.cursor.clear();

@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{
-    ChangeBatch, ChangeOp, PartitionId, Position, PositionDerivation, SourceTable, UnixMicros,
+    ChangeBatch, ChangeOp, ChangePositionScheme, PartitionId, Position, SourceTable, UnixMicros,
 };
 
 use super::relation_cache::{FollowedTable, RelationCache};
@@ -74,7 +74,7 @@ impl ChangeAssembler {
         } else {
             self.last_point.clone()
         };
-        batch.begin(&self.partition, base, PositionDerivation::Ordinal);
+        batch.begin(&self.partition, base, ChangePositionScheme::Ordinal);
     }
 
     /// Begins a transaction that was committed at `at`.

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use driftless_core::error::{Error, ErrorKind};
 use driftless_core::model::{
-    ChangeBatch, ChangeOp, ChangeSelection, Checkpoint, DataLayout, FindingSeverity, LaneClaim,
-    LaneCommit, LaneRecord, OwnerId, PartitionId, PipelineId, Position, PositionDerivation,
+    ChangeBatch, ChangeOp, ChangePositionScheme, ChangeSelection, Checkpoint, DataLayout,
+    FindingSeverity, LaneClaim, LaneCommit, LaneRecord, OwnerId, PartitionId, PipelineId, Position,
     SourceTable, StoredPipelineSettings,
 };
 use driftless_core::row_store::RowStore;
@@ -226,7 +226,7 @@ fn partition() -> PartitionId {
 
 fn changes(all: Vec<ScriptedChange>) -> ChangeSelection {
     let mut batch = ChangeBatch::unpooled();
-    batch.begin(&partition(), Position::Start, PositionDerivation::Ordinal);
+    batch.begin(&partition(), Position::Start, ChangePositionScheme::Ordinal);
     for one in &all {
         let table = batch.table(&one.table);
         batch.push_moved(

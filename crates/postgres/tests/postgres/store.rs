@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use driftless_core::error::ErrorKind;
-use driftless_core::model::{ChangeBatch, ChangeOp, PartitionId, Position, PositionDerivation};
+use driftless_core::model::{ChangeBatch, ChangeOp, ChangePositionScheme, PartitionId, Position};
 use driftless_core::row_store::{RowStore, ScanRange};
 use driftless_core::sink::Sink as _;
 use driftless_postgres::catalog::{self, CatalogReadPurpose, ReplicatedTableScope, TablePattern};
@@ -501,7 +501,7 @@ async fn page(
     batch.begin(
         &PartitionId::new("!snapshot/1"),
         after.clone(),
-        PositionDerivation::Key,
+        ChangePositionScheme::Key,
     );
     store.scan(range, after, batch, fill).await.unwrap()
 }

@@ -13,7 +13,9 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use driftless_core::error::{Error, ErrorKind, Result};
-use driftless_core::model::{ChangeBatch, PartitionId, Position, PositionDerivation, SourceTable};
+use driftless_core::model::{
+    ChangeBatch, ChangePositionScheme, PartitionId, Position, SourceTable,
+};
 
 use crate::clock::now;
 use crate::event_table::{
@@ -136,7 +138,7 @@ impl EventLogFollower {
             batch.begin(
                 &partition(self.file, self.generation),
                 base.clone(),
-                PositionDerivation::Ordinal,
+                ChangePositionScheme::Ordinal,
             );
             let table = batch.table(&self.table);
             page.rows.push_to(batch, table);
@@ -152,7 +154,7 @@ impl EventLogFollower {
                     batch.begin(
                         &partition(self.file, self.generation),
                         base,
-                        PositionDerivation::Ordinal,
+                        ChangePositionScheme::Ordinal,
                     );
                 }
                 self.resume_at(batch, counter);
@@ -194,7 +196,7 @@ impl EventLogFollower {
         batch.begin(
             &partition(self.file, self.generation),
             self.boundary.clone(),
-            PositionDerivation::Ordinal,
+            ChangePositionScheme::Ordinal,
         );
         self.resume_at(batch, counter);
         true
@@ -221,7 +223,7 @@ impl EventLogFollower {
         batch.begin(
             &partition(self.file, self.generation),
             Position::Start,
-            PositionDerivation::Ordinal,
+            ChangePositionScheme::Ordinal,
         );
         batch.resume_at(self.boundary.clone());
         self.publish();
@@ -262,7 +264,7 @@ impl EventLogFollower {
     /// Looks for changes once, and reads them into `batch`. Returns true if the batch has something to send.
     fn step(&mut self, batch: &mut ChangeBatch) -> Result<bool> {
         if let Some((partition, base)) = self.ended.take() {
-            batch.begin(&partition, base, PositionDerivation::Ordinal);
+            batch.begin(&partition, base, ChangePositionScheme::Ordinal);
             batch.resume_at(Position::End);
             return Ok(true);
         }

@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use driftless_core::error::ErrorKind;
 use driftless_core::model::{
-    BackendItem, ChangeBatch, ChangeOp, ChangeSelection, Checkpoint, LaneClaim, LaneCommit,
-    OwnerId, PartitionId, PipelineId, Position, PositionDerivation, SourceTable,
+    BackendItem, ChangeBatch, ChangeOp, ChangePositionScheme, ChangeSelection, Checkpoint,
+    LaneClaim, LaneCommit, OwnerId, PartitionId, PipelineId, Position, SourceTable,
     StoredPipelineSettings,
 };
 use driftless_core::row_store::{RowStore, ScanRange};
@@ -174,7 +174,7 @@ async fn scan_all(
             batch.begin(
                 &PartitionId::new(format!("!snapshot/1/{}", range.name)),
                 after.clone(),
-                PositionDerivation::Key,
+                ChangePositionScheme::Key,
             );
             let batch = store.scan(range, &after, batch, fill).await.unwrap();
             all.extend(batch.rows().map(|row| {
@@ -212,7 +212,7 @@ fn changes(all: &[(ChangeOp, &str, &[u8])]) -> ChangeSelection {
     batch.begin(
         &PartitionId::new("p"),
         Position::Start,
-        PositionDerivation::Ordinal,
+        ChangePositionScheme::Ordinal,
     );
     let table = batch.table(&Arc::<SourceTable>::default());
     for (op, key, value) in all {
@@ -312,7 +312,7 @@ fn a_copy_is_identical_even_for_odd_rows() {
         batch.begin(
             &PartitionId::new("!snapshot/1/x"),
             Position::Start,
-            PositionDerivation::Key,
+            ChangePositionScheme::Key,
         );
         let batch = Arc::new(
             store

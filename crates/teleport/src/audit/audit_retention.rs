@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use driftless_core::append_only_policy::{AppendOnlyPolicy, EventRetentionStage};
+use driftless_core::append_only_policy::{AppendOnlyPolicy, EventExpiryStatus};
 use driftless_core::convert::AuditEventCodec;
 use driftless_core::model::{AuditEvent, EventRetention, RowChange, SourceTable, UnixMicros};
 
@@ -34,7 +34,7 @@ pub struct AuditRetention {
 }
 
 impl AuditRetention {
-    fn age_of(&self, event: &AuditEvent, now: UnixMicros) -> EventRetentionStage {
+    fn age_of(&self, event: &AuditEvent, now: UnixMicros) -> EventExpiryStatus {
         let expiry = |side: &AuditLogEndpoint| {
             event
                 .expires
@@ -42,11 +42,11 @@ impl AuditRetention {
         };
 
         if expiry(&self.sink) <= now {
-            EventRetentionStage::Expired
+            EventExpiryStatus::Expired
         } else if expiry(&self.source) <= now.saturating_add(CLOCK_SKEW) {
-            EventRetentionStage::ExpiredAtSource
+            EventExpiryStatus::ExpiredAtSource
         } else {
-            EventRetentionStage::Current
+            EventExpiryStatus::Current
         }
     }
 }
@@ -56,19 +56,19 @@ impl AppendOnlyPolicy for AuditRetention {
         table.name == self.source.events.table().name
     }
 
-    fn age(&self, row: RowChange<'_>, now: UnixMicros) -> EventRetentionStage {
+    fn age(&self, row: RowChange<'_>, now: UnixMicros) -> EventExpiryStatus {
         let key = self.sink_key(row.key);
         match self.sink.events.decode(RowChange { key, ..row }) {
             Some(event) => self.age_of(&event, now),
             // Nothing proves that an unreadable event has expired.
-            None => EventRetentionStage::Current,
+            None => EventExpiryStatus::Current,
         }
     }
 
     fn is_owed(&self, row: RowChange<'_>, now: UnixMicros) -> bool {
         self.sink.events.decode(row).is_some_and(|event| {
             event.created <= now
-                && self.age_of(&event, now + LONGEST_COMPARISON) == EventRetentionStage::Current
+                && self.age_of(&event, now + LONGEST_COMPARISON) == EventExpiryStatus::Current
         })
     }
 

@@ -7,11 +7,11 @@
 /// A table of prefixes, each with a value.
 #[derive(Clone, Debug)]
 pub(crate) struct PrefixMap<T> {
-    entries: Vec<PrefixMapEntry<T>>,
+    entries: Vec<PrefixLookupEntry<T>>,
 }
 
 #[derive(Clone, Debug)]
-struct PrefixMapEntry<T> {
+struct PrefixLookupEntry<T> {
     /// See [`head`].
     head: u64,
     prefix: Vec<u8>,
@@ -29,9 +29,9 @@ fn head(key: &[u8]) -> u64 {
 impl<T> PrefixMap<T> {
     /// Creates a table of the prefixes in `all`. If two are equal, only one of them can be found.
     pub(crate) fn new(all: impl IntoIterator<Item = (Vec<u8>, T)>) -> Self {
-        let mut entries: Vec<PrefixMapEntry<T>> = all
+        let mut entries: Vec<PrefixLookupEntry<T>> = all
             .into_iter()
-            .map(|(prefix, value)| PrefixMapEntry {
+            .map(|(prefix, value)| PrefixLookupEntry {
                 head: head(&prefix),
                 prefix,
                 within: None,
@@ -60,7 +60,7 @@ impl<T> PrefixMap<T> {
             .partition_point(|entry| (entry.head, entry.prefix.as_slice()) <= wanted)
             .checked_sub(1);
         let up =
-            move |entry: &&'a PrefixMapEntry<T>| entry.within.map(|outer| &self.entries[outer]);
+            move |entry: &&'a PrefixLookupEntry<T>| entry.within.map(|outer| &self.entries[outer]);
         std::iter::successors(last.map(|last| &self.entries[last]), up)
             .filter(move |entry| key.starts_with(&entry.prefix))
             .map(|entry| (entry.prefix.len(), &entry.value))

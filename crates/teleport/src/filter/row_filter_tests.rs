@@ -4,7 +4,9 @@
 use std::borrow::Cow;
 
 use driftless_core::error::ErrorKind;
-use driftless_core::model::{ChangeBatch, PartitionId, Position, PositionDerivation, SourceTable};
+use driftless_core::model::{
+    ChangeBatch, ChangePositionScheme, PartitionId, Position, SourceTable,
+};
 
 use super::super::filter_rules::{
     FilterProfile, FilterRules, RenameRule, ReplaceRule, ValueSubstitution,
@@ -66,7 +68,7 @@ fn batch(changes: &[Change<'_>]) -> ChangeBatch {
     batch.begin(
         &PartitionId::new("p"),
         Position::Start,
-        PositionDerivation::Ordinal,
+        ChangePositionScheme::Ordinal,
     );
     let table = batch.table(&Arc::new(SourceTable::default()));
     for (op, key, body, from) in changes {

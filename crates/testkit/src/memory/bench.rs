@@ -11,8 +11,8 @@ use std::sync::{Arc, Mutex};
 use driftless_core::batch_pool::BatchPool;
 use driftless_core::error::Error;
 use driftless_core::model::{
-    ChangeBatch, ChangeOp, ChangeSelection, Checkpoint, LaneClaim, LaneCommit, LaneRecord,
-    PartitionId, PipelineId, PipelineRecord, Position, PositionDerivation, SourceTable,
+    ChangeBatch, ChangeOp, ChangePositionScheme, ChangeSelection, Checkpoint, LaneClaim,
+    LaneCommit, LaneRecord, PartitionId, PipelineId, PipelineRecord, Position, SourceTable,
 };
 use driftless_core::row_store::{RowStore, ScanRange};
 use driftless_core::sink::{CommitLimits, Sink, SinkWriter};
@@ -107,7 +107,11 @@ impl BenchTail {
         } else {
             position_after(self.delivered)
         };
-        batch.begin(&BenchSource::partition(), base, PositionDerivation::Ordinal);
+        batch.begin(
+            &BenchSource::partition(),
+            base,
+            ChangePositionScheme::Ordinal,
+        );
         let table = batch.table(&self.table);
         let full = self.pool.batch_bytes();
         while batch.bytes() < full && self.delivered < self.source.total {

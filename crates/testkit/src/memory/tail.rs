@@ -11,7 +11,7 @@ use std::task::Poll;
 
 use driftless_core::batch_pool::BatchPool;
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{ChangeBatch, Checkpoint, PartitionId, Position, PositionDerivation};
+use driftless_core::model::{ChangeBatch, ChangePositionScheme, Checkpoint, PartitionId, Position};
 use driftless_core::source::{BoxedFuture, ChangeStream};
 
 use crate::memory::MemoryDatabase;
@@ -139,7 +139,7 @@ impl MemoryTail {
         } else {
             boundary.plus(delivered.changes as u64)
         };
-        batch.begin(&shard.id, base, PositionDerivation::Ordinal);
+        batch.begin(&shard.id, base, ChangePositionScheme::Ordinal);
         let full = self.pool.batch_bytes().min(state.batch_bytes);
         fill_from(shard, &mut delivered, &self.world, full, batch);
         if shard.closed && delivered.transaction >= shard.last {

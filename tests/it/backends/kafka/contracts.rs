@@ -10,8 +10,8 @@ use driftless_core::convert::ItemSizeLimit;
 use driftless_core::endpoint::{EndpointSettings, OpenedSink};
 use driftless_core::error::{ErrorKind, Result};
 use driftless_core::model::{
-    BackendItem, ChangeBatch, ChangeOp, ChangeSelection, CheckpointMarker, LaneClaim, LaneCommit,
-    LaneRecord, OwnerId, PartitionId, PipelineId, PipelineRecord, Position, PositionDerivation,
+    BackendItem, ChangeBatch, ChangeOp, ChangePositionScheme, ChangeSelection, CheckpointMarker,
+    LaneClaim, LaneCommit, LaneRecord, OwnerId, PartitionId, PipelineId, PipelineRecord, Position,
     RowChange, SourceTable, StoredPipelineSettings,
 };
 use driftless_core::sink::{CommitLimits, Sink, SinkWriter};
@@ -219,7 +219,7 @@ fn batch_of(writes: &[SourceWrite]) -> ChangeBatch {
     batch.begin(
         &PartitionId::new("writes"),
         Position::Start,
-        PositionDerivation::Ordinal,
+        ChangePositionScheme::Ordinal,
     );
 
     for (key, value) in writes {

@@ -5,7 +5,7 @@
 //! changes: in the result of a scan or of a lookup. An edit also removes left-out and replaced bytes from the batch's
 //! arena.
 
-use super::{ArenaSpan, ChangeBatch, ChangeOp, PositionDerivation, RowChange};
+use super::{ArenaSpan, ChangeBatch, ChangeOp, ChangePositionScheme, RowChange};
 use crate::error::Result;
 
 /// What an edit does to a change.
@@ -100,7 +100,7 @@ impl ChangeBatch {
     pub fn forget_left_out(&mut self) -> u64 {
         let points = &mut self.buffers.points;
         assert!(
-            self.steps != PositionDerivation::Ordinal || points.is_empty(),
+            self.steps != ChangePositionScheme::Ordinal || points.is_empty(),
             "cannot remove changes: positions count them"
         );
         let before = self.buffers.changes.len();
@@ -171,17 +171,17 @@ impl ChangeBatch {
         );
         self.buffers.points.clear();
         self.buffers.ends.clear();
-        self.steps = PositionDerivation::Key;
+        self.steps = ChangePositionScheme::Key;
     }
 
-    /// Switches a batch from [`PositionDerivation::Key`] to [`PositionDerivation::Cursor`], with each change's current key as its cursor. A
+    /// Switches a batch from [`ChangePositionScheme::Key`] to [`ChangePositionScheme::Cursor`], with each change's current key as its cursor. A
     /// filter can then edit a key without changing the position.
     fn carry_cursors(&mut self) {
-        if self.steps == PositionDerivation::Key {
+        if self.steps == ChangePositionScheme::Key {
             for change in &mut self.buffers.changes {
                 change.from = change.key;
             }
-            self.steps = PositionDerivation::Cursor;
+            self.steps = ChangePositionScheme::Cursor;
         }
     }
 
@@ -244,7 +244,7 @@ mod tests {
     use super::*;
     use crate::model::{PartitionId, Position};
 
-    fn batch(steps: PositionDerivation) -> ChangeBatch {
+    fn batch(steps: ChangePositionScheme) -> ChangeBatch {
         let mut batch = ChangeBatch::unpooled();
         batch.begin(&PartitionId::new("p"), Position::Start, steps);
         let table = batch.table(&Arc::default());
@@ -255,7 +255,7 @@ mod tests {
         batch
     }
 
-    fn edited(steps: PositionDerivation) -> ChangeBatch {
+    fn edited(steps: ChangePositionScheme) -> ChangeBatch {
         let mut batch = batch(steps);
         let each = |row: RowChange<'_>, draft: &mut ChangeReplacementParts| match row.key {
             b"name" => {
@@ -276,7 +276,7 @@ mod tests {
 
     #[test]
     fn edited_changes_keep_their_positions() {
-        for steps in [PositionDerivation::Ordinal, PositionDerivation::Key] {
+        for steps in [ChangePositionScheme::Ordinal, ChangePositionScheme::Key] {
             let before = batch(steps);
             let after = edited(steps);
             let rows: Vec<_> = after
@@ -315,7 +315,7 @@ mod tests {
         page.begin(
             &PartitionId::new("p"),
             Position::Start,
-            PositionDerivation::Key,
+            ChangePositionScheme::Key,
         );
         let table = page.table(&Arc::default());
         page.push(ChangeOp::Delete, false, table, b"", b"", 0);
@@ -327,7 +327,7 @@ mod tests {
 
     #[test]
     fn left_out_and_replaced_bytes_are_erased_from_memory() {
-        let after = edited(PositionDerivation::Key);
+        let after = edited(ChangePositionScheme::Key);
         let found = after
             .buffers
             .arena
@@ -344,7 +344,7 @@ mod tests {
             batch.begin(
                 &PartitionId::new("p"),
                 Position::Start,
-                PositionDerivation::Ordinal,
+                ChangePositionScheme::Ordinal,
             );
             let table = batch.table(&Arc::default());
             batch.push_moved(ChangeOp::Patch, false, table, b"k", b"b", Some(b"older"), 0);
@@ -367,7 +367,7 @@ mod tests {
             page.begin(
                 &PartitionId::new("!snapshot/1/r"),
                 Position::Start,
-                PositionDerivation::Key,
+                ChangePositionScheme::Key,
             );
             let table = page.table(&Arc::default());
             for key in ["a", "b", "c", "d"] {
@@ -409,7 +409,7 @@ mod tests {
 
     #[test]
     fn emptied_page_can_be_filled_again() {
-        let mut page = batch(PositionDerivation::Key);
+        let mut page = batch(ChangePositionScheme::Key);
         page.edit(|_, _| Ok(ChangeEdit::LeaveOut)).unwrap();
         page.forget_left_out();
         page.clear_resume_points();
