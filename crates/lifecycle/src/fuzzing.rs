@@ -11,6 +11,9 @@ use crate::{
     TransitionAction, TransitionEvidence, TransitionOverrides, decide, resolve,
 };
 
+/// LIMIT: more timelines than an input can name.
+const IDS_TRIED: u64 = 10_000;
+
 /// Reads one control record from each line: that of `src`, that of `dst`, and then those of witnesses. An empty line is
 /// a site without a record. Then decides every command, and follows the timelines.
 ///
@@ -77,7 +80,7 @@ fn accept(hold: &BrakeHold) {
 
 fn decide_every_command(topology: &ClusterTopology, hold: Option<BrakeHold>) {
     let is_fresh = |id: &TimelineId| topology.timelines().all(|known| !known.knows(*id));
-    let fresh_id = (1..=u64::MAX).map(TimelineId).find(is_fresh);
+    let fresh_id = (1..=IDS_TRIED).map(TimelineId).find(is_fresh);
     let evidence = TransitionEvidence {
         content: BySite::from_fn(|_| SiteDataCondition::Intact),
         cluster: Some("cluster".to_owned()),
