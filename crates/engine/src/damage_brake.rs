@@ -590,3 +590,6 @@ fn reach(batch: &ChangeBatch) -> Checkpoint {
     };
     Checkpoint::from_iter([(batch.partition.clone(), bound)])
 }
+
+#[cfg(test)]
+mod tests;
