@@ -284,6 +284,13 @@ fn an_item_that_no_longer_counts_is_not_lost() {
         deletes("roles", 1..9, 10),
     ];
     assert_eq!(damage(&changes), Some(lost("roles", 4, 15)));
+
+    let last = [
+        delete("users/0", 10),
+        put("users/1", "derived", 10),
+        delete("authority", 20),
+    ];
+    assert_eq!(began(&mut brake(), &last), 10);
 }
 
 #[test]
@@ -429,6 +436,28 @@ fn an_overwrite_of_a_vital_item_distrusts_the_overwrites_before_it() {
 }
 
 #[test]
+fn an_overwrite_is_forgotten_after_five_minutes_without_another() {
+    let changes = [put("tokens/1", "garbled", 699), delete("authority", 1000)];
+    assert_eq!(began(&mut brake(), &changes), 1000);
+}
+
+#[test]
+fn an_overwrite_counts_if_only_one_of_two_samples_has_its_key() {
+    let large = brake_of(&[
+        replica(),
+        puts("nodes", 0..20, "derived"),
+        puts("nodes", 20..SAMPLE as u32 + 30, ""),
+    ]);
+    for name in 0..20 {
+        let changes = [
+            put(&format!("nodes/{name}"), "", 900),
+            put("authority", "another", 1000),
+        ];
+        assert_eq!(began(&mut large.clone(), &changes), 900);
+    }
+}
+
+#[test]
 fn deletions_distrust_only_garbled_overwrites() {
     let edit = put("roles/19", "new", 700);
     assert_eq!(
@@ -561,6 +590,16 @@ fn uncounted_deletions_belong_to_the_acceptance_that_is_applied() {
         ),
         1000
     );
+}
+
+#[test]
+fn an_accepted_truncation_is_measured_by_what_it_leaves() {
+    let holds_roles = |accepted| {
+        let mut brake = accepting(lost("roles", accepted, 20), position(100));
+        let hold = judge(&mut brake, &[clear("roles", 10)]).unwrap();
+        hold.named().any(|damage| *damage == lost("roles", 20, 20))
+    };
+    assert!(holds_roles(19) && !holds_roles(20));
 }
 
 #[test]
