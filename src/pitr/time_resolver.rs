@@ -646,3 +646,7 @@ pub(crate) async fn point_at(
     })
     .await
 }
+
+#[cfg(test)]
+#[cfg(all(feature = "etcd", feature = "sqlite"))]
+mod tests;

@@ -8,7 +8,9 @@ use serde_json::json;
 use crate::support::backup::until_shipped;
 use crate::support::brake::held;
 use crate::support::cluster::item;
-use crate::support::installation::{IN_PLACE, Installation, ROLES, has, moment, put, role, roles};
+use crate::support::installation::{
+    IN_PLACE, Installation, ROLES, has, moment, put, replicates, role, roles,
+};
 use crate::support::output::assert_says;
 
 const DEV: &str = "/roles/dev/params";
@@ -63,6 +65,7 @@ fn a_journal_that_has_ended_answers_for_no_later_time() {
     let at = until_shipped(&second);
     running.kill();
 
+    assert_answer(pod, &[], Err("the cluster has gone on"));
     assert_answer(pod, &["--at", &at], Err("--identity"));
     assert_answer(pod, &["--at", &at, "-i", "identity"], Ok("nobody"));
     let proven = word_after(&pod.run("promote", &["--at", &at]), "give ");
@@ -74,6 +77,48 @@ fn a_journal_that_has_ended_answers_for_no_later_time() {
         &["--at", &moment(), "-i", "identity"],
         Err("the backup ends before"),
     );
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn a_passive_pod_does_not_take_its_old_journal_for_the_newest_state() {
+    let all = Installation::new("passive-journal");
+    let Installation { pod, a, b, .. } = &all;
+    set_login(a, "root");
+    all.run().kill();
+
+    let second = all.new_pod();
+    let _owner = second.start("run", &["--takeover"]);
+    set_login(a, "nobody");
+    replicates(&second, a, b, "/later");
+
+    let _passive = pod.start("run", &[]);
+    pod.until("the pod is passive", PATIENCE, |status| {
+        status["state"] == "passive"
+    });
+    assert_answer(pod, &[], Err("the cluster has gone on"));
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn an_earlier_timeline_is_restored_to_before_its_own_damage() {
+    let all = Installation::new("own-damage").with_backup();
+    let pod = &all.pod;
+    let _running = all.run();
+    until_shipped(pod);
+    all.delete_roles();
+    held(pod);
+    until_shipped(pod);
+    pod.done("promote", &["--source-lost"]);
+    pod.done("backup", &[]);
+
+    let copy = SqliteDb::at(pod.folder().join("copy"));
+    let to = format!("sqlite://{}", copy.folder.display());
+    pod.done(
+        "restore",
+        &["-i", "identity", "--timeline", "1", "--to", &to],
+    );
+    assert_eq!(roles(&copy), ROLES);
 }
 
 #[test]
