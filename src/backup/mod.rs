@@ -1,4 +1,5 @@
-//! Backups: `backup` and `check` here; what `run` does in `continuous_backup` and `backup_only_pipeline`; and reading them in `backup_history`.
+//! Backups: `backup` and `check` here; what `run` does in `continuous_backup` and `backup_only_pipeline`; and reading
+//! them in `backup_history`.
 
 pub(crate) mod backup_history;
 pub(crate) mod backup_only_pipeline;
@@ -512,8 +513,8 @@ fn is_world_readable(file: &Path) -> bool {
     })
 }
 
-/// Saves the items of `site`, which a restore or a rewind is about to replace, as a backup of their own: beside `backup`, or else
-/// in the folder `local`. Returns its URI.
+/// Saves the items of `site`, which a restore or a rewind is about to replace, as a backup of their own: beside
+/// `backup`, or else in the folder `local`. Returns its URI.
 pub(crate) async fn save_replaced(
     config: &Config,
     site: &AnyPipeline,

@@ -1,7 +1,7 @@
 //! Shows progress on stderr: bars on a terminal, log lines elsewhere.
 //!
-//! This file only reads the status of pipelines, so it never blocks one. [`ProgressAwareStderr`] keeps log lines from overwriting
-//! the bars.
+//! This file only reads the status of pipelines, so it never blocks one. [`ProgressAwareStderr`] keeps log lines from
+//! overwriting the bars.
 
 use std::collections::VecDeque;
 use std::io::{IsTerminal as _, Write};

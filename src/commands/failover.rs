@@ -213,8 +213,8 @@ impl PreparedFailover {
         self.carry_out(confirmed, None, done).await
     }
 
-    /// Like [`PreparedFailover::promote`], but compares both sides while the cluster still runs, and then calls `stop_servers`.
-    /// So the cluster is down only for its last changes.
+    /// Like [`PreparedFailover::promote`], but compares both sides while the cluster still runs, and then calls
+    /// `stop_servers`. So the cluster is down only for its last changes.
     ///
     /// # Errors
     /// Also Config if a source cannot be used, and the error of `stop_servers`.

@@ -2,8 +2,8 @@
 //! is made here.
 //!
 //! Teleport's `clone.yaml` is a valid configuration, unchanged. Every error is one sentence that names the file, the
-//! line and the key. It never shows a value, because connection strings contain passwords. `docs/reference/configuration.md`
-//! describes every key.
+//! line and the key. It never shows a value, because connection strings contain passwords.
+//! `docs/reference/configuration.md` describes every key.
 
 mod backend_selection;
 mod backup_config;

@@ -1,4 +1,5 @@
-//! Reads overrides of the [`TimingSettings`] from the environment. They are meant for tests, so the file has no key for them.
+//! Reads overrides of the [`TimingSettings`] from the environment. They are meant for tests, so the file has no key for
+//! them.
 
 use std::time::Duration;
 

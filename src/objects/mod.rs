@@ -1,7 +1,8 @@
 //! What the commands do with a pipeline that copies objects.
 //!
-//! `continuous_sync.rs` keeps the copy up to date. `listing_schedule.rs` decides when to list the objects. `announced_recordings.rs` queues the
-//! recordings that audit events have announced. `preflight_checks.rs` has `check`, and `one_shot_commands.rs` has the other one-off commands.
+//! `continuous_sync.rs` keeps the copy up to date. `listing_schedule.rs` decides when to list the objects.
+//! `announced_recordings.rs` queues the recordings that audit events have announced. `preflight_checks.rs` has `check`,
+//! and `one_shot_commands.rs` has the other one-off commands.
 
 pub(crate) mod announced_recordings;
 pub(crate) mod continuous_sync;

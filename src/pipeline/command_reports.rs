@@ -1,5 +1,5 @@
-//! Results of `clone`, `verify`, `check`, `forget --slot-only`, `replay` and `restore`. Field names are stable: scripts read
-//! them.
+//! Results of `clone`, `verify`, `check`, `forget --slot-only`, `replay` and `restore`. Field names are stable: scripts
+//! read them.
 
 use driftless_core::model::FindingSeverity;
 use jiff::Timestamp;

@@ -287,7 +287,8 @@ pub struct OverwrittenItems {
     pub backup: Option<String>,
 }
 
-/// Reads the items that the pipelines in `folders` have replaced `since` a promotion, and writes [`OverwrittenItems::file`].
+/// Reads the items that the pipelines in `folders` have replaced `since` a promotion, and writes
+/// [`OverwrittenItems::file`].
 ///
 /// # Errors
 /// If that file cannot be written.

@@ -87,7 +87,8 @@ pub(crate) fn judge(
     }
 }
 
-/// Returns the concerns of all pipelines. What has struck the cluster's state is not repeated for its events and recordings.
+/// Returns the concerns of all pipelines. What has struck the cluster's state is not repeated for its events and
+/// recordings.
 fn concerns(all: &[PipelineVerdictInput<'_>]) -> Vec<ProtectionConcern> {
     let of = |is_secondary| {
         let pipelines = all

@@ -15,7 +15,8 @@
 //! A writer keeps no state of its own: the manifest of its last entry says where it continues. A reader turns a series
 //! into a temporary journal, so everything that reads a journal also reads a backup.
 //!
-//! Start at `manifest_format` and `age_encryption`. `journal_shipper` writes; `download_plan` and `backup_download` read; `backup_inspection` lists and verifies.
+//! Start at `manifest_format` and `age_encryption`. `journal_shipper` writes; `download_plan` and `backup_download`
+//! read; `backup_inspection` lists and verifies.
 //!
 //! Of driftless, this crate uses `driftless-core`, `driftless-journal`, `driftless-lifecycle` and `driftless-objects`.
 #![warn(unreachable_pub)]

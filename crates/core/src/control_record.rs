@@ -26,8 +26,8 @@ pub trait ControlRecordStore: Send + Sync {
     /// Durably stores `new` if the stored text is `seen`, in one step. Otherwise changes nothing, and returns false.
     fn swap<'a>(&'a self, seen: Option<&'a str>, new: &'a str) -> BoxedFuture<'a, bool>;
 
-    /// Fails if the destination would refuse a [`ControlRecordStore::swap`], and changes no record. By default, tries a swap
-    /// whose condition cannot hold: no stored text is empty.
+    /// Fails if the destination would refuse a [`ControlRecordStore::swap`], and changes no record. By default, tries a
+    /// swap whose condition cannot hold: no stored text is empty.
     fn check_writable(&self) -> BoxedFuture<'_, ()> {
         Box::pin(async { self.swap(Some(""), "").await.map(drop) })
     }

@@ -292,8 +292,8 @@ impl Error {
         }
     }
 
-    /// Turns [`ErrorKind::Config`] into [`ErrorKind::Refused`]. Use it if an operator can fix the cause at the server, without
-    /// changing driftless' configuration.
+    /// Turns [`ErrorKind::Config`] into [`ErrorKind::Refused`]. Use it if an operator can fix the cause at the server,
+    /// without changing driftless' configuration.
     #[must_use]
     pub fn blame_server(mut self) -> Self {
         if self.0.kind == ErrorKind::Config {

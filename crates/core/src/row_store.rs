@@ -73,8 +73,8 @@ pub trait RowStore: Send + Sync {
     /// name. A destination that does not exist yet has none. A source that does not exist is an error.
     fn tables(&self) -> BoxedFuture<'_, Vec<Arc<SourceTable>>>;
 
-    /// Returns the current [`TableFingerprint`] of `table`, which must come from [`RowStore::tables`]. Returns `None` if the store
-    /// has no stamp for this table.
+    /// Returns the current [`TableFingerprint`] of `table`, which must come from [`RowStore::tables`]. Returns `None`
+    /// if the store has no stamp for this table.
     fn stamp(&self, _table: &SourceTable) -> Option<TableFingerprint> {
         None
     }
@@ -88,15 +88,15 @@ pub trait RowStore: Send + Sync {
 
     /// Fills `batch` with puts: the rows of `range` after the position `after`, in scan order, up to about `fill_bytes`
     /// bytes. Marks the position of the last row in the batch, or [`Position::End`] if the range is done. The caller
-    /// must first call [`ChangeBatch::begin`] with [`crate::model::ChangePositionScheme::Key`]. The store may then change [`ChangeBatch::steps`]
-    /// to [`crate::model::ChangePositionScheme::Cursor`].
+    /// must first call [`ChangeBatch::begin`] with [`crate::model::ChangePositionScheme::Key`]. The store may then
+    /// change [`ChangeBatch::steps`] to [`crate::model::ChangePositionScheme::Cursor`].
     ///
     /// Each call returns one *page* of the scan. A row that does not change during the scan is in exactly one page. A
     /// row that is added after the first page may be missing. So if the store can change, start to follow its changes
     /// before you scan it.
     ///
-    /// Each call must read the current rows; `crates/engine/src/flow/changed_key_window.rs` depends on that. Only a store from
-    /// [`RowStore::frozen`] may continue its last query instead, which makes the first copy faster.
+    /// Each call must read the current rows; `crates/engine/src/flow/changed_key_window.rs` depends on that. Only a
+    /// store from [`RowStore::frozen`] may continue its last query instead, which makes the first copy faster.
     fn scan<'a>(
         &'a self,
         range: &'a ScanRange,

@@ -1,7 +1,7 @@
 //! The one hook that changes what the engine reads: it leaves out, renames or rewrites rows.
 //!
-//! Filters, the conversion of audit events and the slices of a topic are [`RowTransform`]s. [`TransformedRows`] applies one to
-//! a source or a store, so that the tail, a scan and a lookup all show the same rows.
+//! Filters, the conversion of audit events and the slices of a topic are [`RowTransform`]s. [`TransformedRows`] applies
+//! one to a source or a store, so that the tail, a scan and a lookup all show the same rows.
 
 use std::borrow::Cow;
 use std::sync::Arc;

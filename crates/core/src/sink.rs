@@ -51,8 +51,8 @@ pub trait Sink: Send + Sync {
     /// owner can no longer commit. Creates driftless' own tables and the layout's schema if they are missing. On
     /// return, no commit of the previous owner is in flight.
     ///
-    /// [`crate::lane_ownership::LaneTakeover`] decides what the claim changes. If the copied data is gone but the checkpoints
-    /// remain, the sink adds [`crate::model::CheckpointMarker::Replaced`] to the checkpoint of each lane.
+    /// [`crate::lane_ownership::LaneTakeover`] decides what the claim changes. If the copied data is gone but the
+    /// checkpoints remain, the sink adds [`crate::model::CheckpointMarker::Replaced`] to the checkpoint of each lane.
     fn claim<'a>(
         &'a self,
         claim: &'a LaneClaim,
@@ -136,8 +136,8 @@ pub trait SinkWriter: Send {
     /// Makes three things durable in one step, all or nothing: the staged changes, the commit's own changes, and its
     /// checkpoint `upto`.
     ///
-    /// [`crate::lane_ownership::CommitSequenceState`] compares the commit with the lane's record. The record has the number of the last
-    /// applied commit, and an epoch:
+    /// [`crate::lane_ownership::CommitSequenceState`] compares the commit with the lane's record. The record has the
+    /// number of the last applied commit, and an epoch:
     ///
     /// - The record is at `number - 1`, under this writer's epoch: the sink applies the commit.
     /// - The record is at `number` or beyond, under this writer's epoch: an earlier attempt was applied, and perhaps
@@ -147,7 +147,7 @@ pub trait SinkWriter: Send {
     ///   [`crate::error::ErrorKind::Bug`].
     ///
     /// Commits are applied in the order of the calls. The future outlives the borrow and may be awaited later, so up to
-    /// [`CommitLimits::in_flight`] commits may be in flight. After [`crate::error::ErrorKind::Transient`] the caller sends that
-    /// commit and all later ones again, unchanged. The writer reconnects by itself, under the same epoch.
+    /// [`CommitLimits::in_flight`] commits may be in flight. After [`crate::error::ErrorKind::Transient`] the caller
+    /// sends that commit and all later ones again, unchanged. The writer reconnects by itself, under the same epoch.
     fn commit(&mut self, commit: Arc<LaneCommit>) -> BoxedFuture<'static, ()>;
 }

@@ -1,8 +1,8 @@
 //! Time as a value: how often driftless acts by itself, and how long a peer may take to answer.
 //!
-//! The configuration holds one [`TimingSettings`] and hands copies to the engine, the journal and the backends. Production uses
-//! the default. Tests shorten the periods, so that they do not sit them out, and lengthen the limits, so that a busy
-//! machine does not trip over them.
+//! The configuration holds one [`TimingSettings`] and hands copies to the engine, the journal and the backends.
+//! Production uses the default. Tests shorten the periods, so that they do not sit them out, and lengthen the limits,
+//! so that a busy machine does not trip over them.
 //!
 //! Left out on purpose: pauses of a few milliseconds that tune batching or backoff, and facts of a protocol or a
 //! vendor. These are constants beside the code that uses them.

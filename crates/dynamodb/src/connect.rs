@@ -281,8 +281,8 @@ impl DynamoTableClient {
             .map_err(|error| self.translate_error(attempt, &error))
     }
 
-    /// Sends a request that is safe to repeat, and retries after a transient error. Unlike [`DynamoTableClient::send`], returns
-    /// the AWS client's own error, so that the caller can inspect it.
+    /// Sends a request that is safe to repeat, and retries after a transient error. Unlike [`DynamoTableClient::send`],
+    /// returns the AWS client's own error, so that the caller can inspect it.
     pub async fn try_send<T, E: AwsSdkError, F>(
         &self,
         request: impl Fn(Client) -> F,

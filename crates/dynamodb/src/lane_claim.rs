@@ -1,5 +1,5 @@
-//! Changes a pipeline's records in the checkpoint table. Each change is one transaction. [`super::checkpoint_records`] describes
-//! the records, and [`driftless_core::conditional_sink`] decides what changes.
+//! Changes a pipeline's records in the checkpoint table. Each change is one transaction. [`super::checkpoint_records`]
+//! describes the records, and [`driftless_core::conditional_sink`] decides what changes.
 //!
 //! The positions are in the checkpoint table, so they remain if an operator deletes the data table or restores it from
 //! a backup. A claim detects this by the data table's id: DynamoDB gives a new table a new id, even under the same

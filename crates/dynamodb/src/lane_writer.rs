@@ -55,7 +55,8 @@ pub struct DynamoLaneWriter {
     pipeline: String,
     /// The sort key of the lane's record.
     lane: String,
-    /// The name of the lane's generation (division), see [`super::checkpoint_records`]. Part of the sort key of each lane record.
+    /// The name of the lane's generation (division), see [`super::checkpoint_records`]. Part of the sort key of each
+    /// lane record.
     division: String,
     number: u16,
     epoch: u64,

@@ -1,8 +1,8 @@
 //! Limits requests to a number of capacity units a second, and backs off while the service throttles.
 //!
 //! The units of a request are known only when it is answered. So the next request waits until the average rate is
-//! within the limit again. When the service throttles, all users of one [`CapacityRateLimiter`] pause longer before each request.
-//! Every request that succeeds makes the pause a little shorter.
+//! within the limit again. When the service throttles, all users of one [`CapacityRateLimiter`] pause longer before
+//! each request. Every request that succeeds makes the pause a little shorter.
 
 use std::time::Duration;
 

@@ -125,8 +125,9 @@ pub(crate) async fn lane(
     Ok(Some(lane))
 }
 
-/// Finds the other pipelines that write to the same table as `pipeline`. [`NeighbourPipelines::proof`] names the pipeline that
-/// has reserved the table, if any. That pipeline may have no record, if an operator has deleted the record by hand.
+/// Finds the other pipelines that write to the same table as `pipeline`. [`NeighbourPipelines::proof`] names the
+/// pipeline that has reserved the table, if any. That pipeline may have no record, if an operator has deleted the
+/// record by hand.
 pub(crate) async fn neighbours(
     access: &DynamoTableClient,
     pipeline: &PipelineId,

@@ -31,7 +31,8 @@ use crate::{create_tables, describe_table};
 
 /// LIMIT: the most ranges into which a table is divided, even if the caller wants more.
 const MAX_RANGES: usize = 1024;
-/// LIMIT: how long a destination in Teleport's layout is taken to exist, for its ranges. A read of them notices if it is gone.
+/// LIMIT: how long a destination in Teleport's layout is taken to exist, for its ranges. A read of them notices if it
+/// is gone.
 const JUST_SEEN: Duration = Duration::from_secs(1);
 /// Digits of a row's ordinal in a scan position.
 const DIGITS: usize = 16;

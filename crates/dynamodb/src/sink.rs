@@ -1,8 +1,8 @@
 //! Implements [`CheckpointStore`] for a destination, which has one table for the data and one for checkpoints.
 //!
-//! A commit writes data and positions in one transaction. A claim is one transaction, too. [`super::checkpoint_records`] describes
-//! the conditions of both. If a source transaction is larger than DynamoDB allows, several commits write it, each with
-//! its position.
+//! A commit writes data and positions in one transaction. A claim is one transaction, too.
+//! [`super::checkpoint_records`] describes the conditions of both. If a source transaction is larger than DynamoDB
+//! allows, several commits write it, each with its position.
 //!
 //! driftless creates missing tables. The first claim creates the checkpoint table and a Teleport table. A raw table is
 //! created later, from the source's description. driftless never deletes the checkpoint table, even if it is empty:
@@ -27,8 +27,8 @@ use crate::lane_writer::DynamoLaneWriter;
 use crate::table_definition::DynamoTableDefinition;
 use crate::transaction_builder::ACTIONS;
 use crate::{create_tables, lane_claim, read_checkpoints};
-/// How many actions of each transaction are reserved for writing position slots, see [`super::checkpoint_records`]. One is enough,
-/// because the lane's own item holds the positions that are not in a slot yet.
+/// How many actions of each transaction are reserved for writing position slots, see [`super::checkpoint_records`]. One
+/// is enough, because the lane's own item holds the positions that are not in a slot yet.
 const SLOTS_EACH: usize = 1;
 /// LIMIT: bytes of a commit's changes. DynamoDB allows 4 MB in a transaction, but charges two write units for each KB.
 /// All items of a Teleport cluster are in one partition, which serves 1 000 units a second. DynamoDB would refuse a

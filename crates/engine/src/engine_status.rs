@@ -138,8 +138,8 @@ pub struct EngineStatus {
     pub sink_login: LoginProbeStatus,
     /// The hold that the destination has recorded, until the replica has caught up after its acceptance.
     pub hold: Option<BrakeHold>,
-    /// How the sink was [found to differ](EngineStatusHandle::request_repair). The pipeline repairs it, unless the brake trips,
-    /// and then clears this sentence.
+    /// How the sink was [found to differ](EngineStatusHandle::request_repair). The pipeline repairs it, unless the
+    /// brake trips, and then clears this sentence.
     pub difference: Option<String>,
     /// The attempts to change or remove audit events that no operator has cleared yet.
     pub tamper_alarm: Option<TamperAlarm>,

@@ -22,7 +22,8 @@ pub struct Overrides {
     pub replace_copy: bool,
     /// Claim the pipeline without waiting for its current owner.
     pub takeover: bool,
-    /// Run without a [`driftless_core::live_cluster_guard::LiveClusterGuard`]: write even if a cluster runs on the destination.
+    /// Run without a [`driftless_core::live_cluster_guard::LiveClusterGuard`]: write even if a cluster runs on the
+    /// destination.
     pub overwrite_live_cluster: bool,
     /// Promote without using the source, whatever it answers, and lose the changes that were not copied.
     pub source_lost: bool,

@@ -14,7 +14,8 @@ const MAX_COUNTED: i64 = 10_000;
 /// LIMIT: the most scans that [`ScanPrefixTracker`] remembers. A forgotten scan requests its whole remaining range next.
 const MAX_SCANS: usize = 64;
 
-/// Remembers which [`SharedKeyPrefix`] each running scan reads next. A scan is identified by the first key of its next page.
+/// Remembers which [`SharedKeyPrefix`] each running scan reads next. A scan is identified by the first key of its next
+/// page.
 #[derive(Debug, Default)]
 pub(crate) struct ScanPrefixTracker(VecDeque<(Vec<u8>, SharedKeyPrefix)>);
 

@@ -2,8 +2,8 @@
 //! [`driftless_core::conditional_sink`] decides how a record must change.
 //!
 //! Nothing is created before the first claim: a prefix needs no preparation, and etcd has no tables. A commit writes
-//! data and positions in one transaction; `super::checkpoint_records` describes the conditions of that transaction. If a source
-//! transaction is larger than the cluster accepts, several commits write it, each with its position.
+//! data and positions in one transaction; `super::checkpoint_records` describes the conditions of that transaction. If
+//! a source transaction is larger than the cluster accepts, several commits write it, each with its position.
 
 use std::sync::Arc;
 

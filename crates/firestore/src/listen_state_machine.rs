@@ -71,8 +71,8 @@ pub(crate) struct ListenConsistentPoint {
 /// What the caller must do after a message.
 pub(crate) enum ListenerAction {
     Wait,
-    /// Read the doubted documents. If they agree, call [`ListenStateMachine::step`]. Otherwise, call [`ListenStateMachine::forget_token`]
-    /// and open a new stream.
+    /// Read the doubted documents. If they agree, call [`ListenStateMachine::step`]. Otherwise, call
+    /// [`ListenStateMachine::forget_token`] and open a new stream.
     Confirm(ListenConsistentPoint),
     /// Open a new stream.
     StartOver,

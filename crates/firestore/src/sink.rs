@@ -1,4 +1,5 @@
-//! The records of pipelines, in the collection `<name>_driftless`. [`driftless_core::conditional_sink`] decides how they change.
+//! The records of pipelines, in the collection `<name>_driftless`. [`driftless_core::conditional_sink`] decides how
+//! they change.
 //!
 //! | id, after `state.` or `events.` | fields |
 //! |---|---|
@@ -234,7 +235,8 @@ impl CheckpointStore for FirestoreCheckpointStore {
         }
         let name = self.name(LANE, &claim.pipeline, claim.lane);
         let id = uuid::Uuid::new_v4().to_string();
-        // Without a precondition and without its progress, so that a busy owner neither delays the claim nor loses a commit.
+        // Without a precondition and without its progress, so that a busy owner neither delays the claim nor loses a
+        // commit.
         let progress = takeover
             .creates
             .then(|| lane_writer::progress(takeover.lane.number, &takeover.lane.checkpoint));

@@ -1,7 +1,8 @@
 //! Turns records into frames and back. Packs (compresses) the records if that saves enough, encrypts them if there is a
 //! key, and always adds checksums.
 //!
-//! Invariant: [`FrameDecoder::open`] returns exactly the records that [`FrameEncoder::seal`] took, or it fails. Pure: does no I/O.
+//! Invariant: [`FrameDecoder::open`] returns exactly the records that [`FrameEncoder::seal`] took, or it fails. Pure:
+//! does no I/O.
 
 use driftless_core::error::{Error, Result};
 use zstd::bulk::{Compressor, Decompressor};

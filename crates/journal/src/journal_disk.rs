@@ -1,8 +1,8 @@
 //! The file system operations that the journal needs. Tests replace the disk with one in memory.
 //!
-//! [`LocalJournalDisk`] is a folder on a real disk, with mode 0700 and files with mode 0600. A lock keeps a second writer out. A
-//! folder that other users can access is refused. The code relies only on what POSIX promises: a file's bytes are
-//! durable after `sync`, its name after `sync_names`.
+//! [`LocalJournalDisk`] is a folder on a real disk, with mode 0700 and files with mode 0600. A lock keeps a second
+//! writer out. A folder that other users can access is refused. The code relies only on what POSIX promises: a file's
+//! bytes are durable after `sync`, its name after `sync_names`.
 
 use std::fs::{DirBuilder, File, Metadata, OpenOptions, TryLockError};
 use std::io;

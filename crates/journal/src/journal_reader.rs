@@ -201,8 +201,8 @@ impl JournalReader {
         self.next - 1
     }
 
-    /// Returns the sequence of the first frame that still has unread records. A [`super::JournalReaderCursor`] saves this sequence,
-    /// so that reading can continue after a restart.
+    /// Returns the sequence of the first frame that still has unread records. A [`super::JournalReaderCursor`] saves
+    /// this sequence, so that reading can continue after a restart.
     pub fn needs(&self) -> u64 {
         if self.is_idle() {
             self.next

@@ -533,8 +533,8 @@ impl ChangeRunDecoder {
             tables.define(&take(rest)?)?;
         }
         let points = records.len() - rest.len();
-        // Marks come before the rows, but a batch needs them between the rows. So [`ChangeRunDecoder::fill`] reads the resume points
-        // again as it reads the rows.
+        // Marks come before the rows, but a batch needs them between the rows. So [`ChangeRunDecoder::fill`] reads the
+        // resume points again as it reads the rows.
         for _ in 0..head.points {
             take::<StoredResumePoint<'_>>(rest)?;
         }

@@ -1,9 +1,10 @@
 //! Appends to a journal. Many callers may append at once, and one fsync makes all waiting data durable.
 //!
-//! Invariant: every frame up to [`JournalWriter::durable`] survives a power loss. To make its data durable, a caller writes to
-//! the disk itself, or waits for the caller that is writing. Callers can append during a write, and the next write
-//! includes all of that data (group commit). A newly opened writer begins a new segment, and continues the journal's
-//! sequence numbers. The functions block: do not call them from an async task. They start no thread and read no clock.
+//! Invariant: every frame up to [`JournalWriter::durable`] survives a power loss. To make its data durable, a caller
+//! writes to the disk itself, or waits for the caller that is writing. Callers can append during a write, and the next
+//! write includes all of that data (group commit). A newly opened writer begins a new segment, and continues the
+//! journal's sequence numbers. The functions block: do not call them from an async task. They start no thread and read
+//! no clock.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};

@@ -4,18 +4,19 @@
 //! its number in the journal, counted from 1. A frame holds records: *runs* of changes, *pages* of snapshots, and
 //! *notes* about events such as gaps.
 //!
-//! A [`JournalWriter`] appends batches, with one fsync for all buffered data. A [`JournalReader`] returns them, beginning at a
-//! sequence, a position, a checkpoint or a time. It never returns damaged data, and reports everything that is missing.
-//! If a crash cut the last write short, the next writer removes the incomplete end and reports it. *Retention* removes
-//! old segments. It keeps those that a registered reader (see [`JournalReaderCursor`]) still needs, unless the journal is too large
-//! and [`JournalRetention::outrun`] allows their removal.
+//! A [`JournalWriter`] appends batches, with one fsync for all buffered data. A [`JournalReader`] returns them,
+//! beginning at a sequence, a position, a checkpoint or a time. It never returns damaged data, and reports everything
+//! that is missing. If a crash cut the last write short, the next writer removes the incomplete end and reports it.
+//! *Retention* removes old segments. It keeps those that a registered reader (see [`JournalReaderCursor`]) still needs,
+//! unless the journal is too large and [`JournalRetention::outrun`] allows their removal.
 //!
 //! A snapshot holds all rows of the source. In the journal, its pages alternate with the changes that happened while
 //! driftless read the rows. A snapshot and the changes after it restore every later state, up to the next gap.
 //!
 //! The writer and the reader have no clock and start no thread: callers pass the time.
 //!
-//! `header_format` defines the bytes of segments and frames, `record_codec` those of records, and `frame_encryption` their encryption.
+//! `header_format` defines the bytes of segments and frames, `record_codec` those of records, and `frame_encryption`
+//! their encryption.
 //!
 //! Of driftless, this crate uses only `driftless-core`.
 //! Start at [`JournalWriter`] and [`JournalReader`].

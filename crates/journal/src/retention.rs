@@ -2,10 +2,10 @@
 //!
 //! Invariant: retention removes whole segments, one at a time, the oldest first. So the remaining segments are
 //! contiguous. Retention keeps what registered readers need. Retention also keeps a snapshot old enough to restore any
-//! instant within the age limit. If the journal is too large, retention keeps the newest snapshot instead. [`RetentionReport`]
-//! reports which readers and snapshots need segments beyond the limits. A reader is *outrun* when retention removes
-//! frames that the reader needs. That happens only if [`JournalRetention::outrun`] allows it. Retention then records which
-//! readers are outrun before it removes anything.
+//! instant within the age limit. If the journal is too large, retention keeps the newest snapshot instead.
+//! [`RetentionReport`] reports which readers and snapshots need segments beyond the limits. A reader is *outrun* when
+//! retention removes frames that the reader needs. That happens only if [`JournalRetention::outrun`] allows it.
+//! Retention then records which readers are outrun before it removes anything.
 
 use driftless_core::error::Result;
 use driftless_core::model::{PartitionId, Position, UnixMicros};

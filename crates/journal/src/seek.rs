@@ -358,9 +358,9 @@ pub fn snapshots(
 /// consumer's position.
 pub type PositionAlias = (PartitionId, Position, Position);
 
-/// Returns a [`PositionAlias`] for each position in `from` that the journal lacks. This happens if the consumer once read the
-/// source directly: between transactions, a source may report different positions to each reader. The search stops at
-/// the first resume point after each position, or at the latest after the frame `through`.
+/// Returns a [`PositionAlias`] for each position in `from` that the journal lacks. This happens if the consumer once
+/// read the source directly: between transactions, a source may report different positions to each reader. The search
+/// stops at the first resume point after each position, or at the latest after the frame `through`.
 ///
 /// # Errors
 /// As `JournalReader::at_checkpoint`.

@@ -1,8 +1,8 @@
 //! Records which tables a snapshot has, and in which definitions.
 //!
 //! A stream of rows says nothing of a migration, so a restore shows one only if it begins with a later snapshot. The
-//! [`SnapshotTableCoverage`] of the newest snapshot therefore decides whether another one is due, and what a restore must warn of.
-//! See `docs/decisions/0038-a-snapshot-follows-each-migration.md`.
+//! [`SnapshotTableCoverage`] of the newest snapshot therefore decides whether another one is due, and what a restore
+//! must warn of. See `docs/decisions/0038-a-snapshot-follows-each-migration.md`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -289,7 +289,8 @@ impl TableRecordEncoder {
         })
     }
 
-    /// Returns [`KafkaRecordOperation::Split`] if `body` is large, and has the very bytes of the longest string in `envelope`.
+    /// Returns [`KafkaRecordOperation::Split`] if `body` is large, and has the very bytes of the longest string in
+    /// `envelope`.
     fn split<'r>(
         &self,
         body: &'r [u8],

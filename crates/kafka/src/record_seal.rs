@@ -1,9 +1,9 @@
 //! Seals a record, so that a reader notices if it was forged, changed, or moved to another key, partition or topic.
 //! Pure. docs/reference/encodings.md has the bytes.
 //!
-//! With a [`TopicEncryptionKeys`], the seal is AES-256-GCM-SIV. Its nonce comes from the record's [`RecordSequenceNumber`], which other partitions
-//! use too; unlike plain GCM, this mode is made for nonces that repeat. Without a key, the seal is a checksum, which
-//! stops accidents but no attacker.
+//! With a [`TopicEncryptionKeys`], the seal is AES-256-GCM-SIV. Its nonce comes from the record's
+//! [`RecordSequenceNumber`], which other partitions use too; unlike plain GCM, this mode is made for nonces that
+//! repeat. Without a key, the seal is a checksum, which stops accidents but no attacker.
 //!
 //! A copy of a record has a valid seal. Readers reject it by its serial.
 

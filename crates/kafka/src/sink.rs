@@ -228,8 +228,8 @@ impl KafkaSink {
             .during(self.topic.attempt("claim")))
     }
 
-    /// Chooses a new [`TopicCaptureState::lineage`] if `state` is new or the topic has lost records. A new lineage makes all
-    /// appliers resync. Returns whether the lineage changed. `rows` are those of the survey, if any.
+    /// Chooses a new [`TopicCaptureState::lineage`] if `state` is new or the topic has lost records. A new lineage
+    /// makes all appliers resync. Returns whether the lineage changed. `rows` are those of the survey, if any.
     fn renew_lineage(
         &self,
         state: &mut TopicCaptureState,

@@ -6,8 +6,9 @@
 //! Invariant: driftless never removes an object that the destination had, and replaces only those that Teleport itself
 //! overwrites, by a later version. So any number of passes may run at once, or end at any moment.
 //!
-//! Read the files in this order: `object_storage.rs` is the contract, `listing_merge.rs` pairs two listings, `sync_pass.rs` goes through the
-//! pairs, `object_sync_verdict.rs` decides about one, and `object_transfer.rs` copies one object.
+//! Read the files in this order: `object_storage.rs` is the contract, `listing_merge.rs` pairs two listings,
+//! `sync_pass.rs` goes through the pairs, `object_sync_verdict.rs` decides about one, and `object_transfer.rs` copies
+//! one object.
 //!
 //! Of driftless, this crate uses only `driftless-core` and `driftless-aws`.
 #![warn(unreachable_pub)]

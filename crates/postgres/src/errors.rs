@@ -2,8 +2,8 @@
 //!
 //! Invariant: an error keeps only the severity, SQLSTATE, primary message, and names of objects such as the table.
 //! driftless drops DETAIL, HINT, WHERE and QUERY, which can hold values of rows. For SQLSTATE classes 22, 23, 44 and P0
-//! it also drops the primary message, which can quote a value. `fault_of` maps each SQLSTATE to an [`ErrorKind`]. Appendix A
-//! of PostgreSQL's manual lists the codes.
+//! it also drops the primary message, which can quote a value. `fault_of` maps each SQLSTATE to an [`ErrorKind`].
+//! Appendix A of PostgreSQL's manual lists the codes.
 
 use std::io;
 

@@ -3,9 +3,10 @@
 //! A task owns the lane. So a commit continues even if its caller drops the future, and commits run in the order of the
 //! calls.
 //!
-//! - [`commit_protocol`] is the commit protocol. [`commits_in_flight`] keeps several commits in flight, and [`owner_fencing`] ends the
-//!   sessions of a lane's previous owner.
-//! - [`apply_changes`] turns changes into statements, and [`row_sender`] sends their rows. [`statement_builder`] builds the statements' text.
+//! - [`commit_protocol`] is the commit protocol. [`commits_in_flight`] keeps several commits in flight, and
+//!   [`owner_fencing`] ends the sessions of a lane's previous owner.
+//! - [`apply_changes`] turns changes into statements, and [`row_sender`] sends their rows. [`statement_builder`] builds
+//!   the statements' text.
 //! - [`column_mapping`] and [`column_mapping_cache`] match the source's tables with the destination's.
 //! - [`constraint_conflicts`] decides between conflicting rows.
 

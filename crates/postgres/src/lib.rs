@@ -3,10 +3,11 @@
 //! No module imports one of an earlier step in this list.
 //!
 //! 1. `config_keys` reads the configuration, and `open_backend` opens a side with it.
-//! 2. [`sink`] receives a stream, through one `lane_writer` per lane. A lane gets a fixed share of the keys. [`row_reader`] reads
-//!    the rows that exist. `source` opens the [`stream`], which follows the changes. [`preflight_checks`] tells the operator what is
-//!    wrong. `scratch_store` makes the databases of drills.
-//! 3. `column_reader` shows rows as JSON. `item_codec` converts Teleport's items, and `audit_codec` the rows of its audit log.
+//! 2. [`sink`] receives a stream, through one `lane_writer` per lane. A lane gets a fixed share of the keys.
+//!    [`row_reader`] reads the rows that exist. `source` opens the [`stream`], which follows the changes.
+//!    [`preflight_checks`] tells the operator what is wrong. `scratch_store` makes the databases of drills.
+//! 3. `column_reader` shows rows as JSON. `item_codec` converts Teleport's items, and `audit_codec` the rows of its
+//!    audit log.
 //! 4. [`raw`] holds what only arbitrary schemas need, such as a copy of the schema, new columns and sequences.
 //! 5. [`checkpoint_records`] holds driftless' own records in a `destination`.
 //! 6. [`admin`] manages the replication slot and the publication. It finds the head (the end of the server's log), and

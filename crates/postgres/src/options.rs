@@ -29,7 +29,8 @@ pub enum AuthMode {
     Azure,
     /// An access token of the machine's service account as the password (`gcp-cloudsql`).
     GcpCloudSql,
-    /// A token of IAM database authentication, signed with the machine's AWS credentials (`aws-rds`). Teleport has no such mode.
+    /// A token of IAM database authentication, signed with the machine's AWS credentials (`aws-rds`). Teleport has no
+    /// such mode.
     AwsRds,
 }
 

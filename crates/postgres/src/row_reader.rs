@@ -211,8 +211,8 @@ impl PostgresStore {
         )
     }
 
-    /// Reads the table definitions from the catalog, and returns a [`TableReadPlan`] for reading each table. Reuses the cached
-    /// plan if a table's definition is unchanged.
+    /// Reads the table definitions from the catalog, and returns a [`TableReadPlan`] for reading each table. Reuses the
+    /// cached plan if a table's definition is unchanged.
     async fn load(&self) -> Result<Vec<Arc<TableReadPlan>>> {
         let client = self.sessions.endpoint().borrow().await?;
         let shapes = match &self.view {

@@ -1,13 +1,13 @@
 //! The definition of a table: the contents of [`SourceTable::shape`] for PostgreSQL.
 //!
 //! A shape says how to read the rows of a table (columns, key). It also holds defaults, constraints and more, as
-//! the source's server prints them, and may hold a [`CreateTableScript`] that creates the table elsewhere. It is encoded as versioned
-//! JSON, so new fields do not break older records. Speed does not matter, because a shape is decoded once per table,
-//! not once per row.
+//! the source's server prints them, and may hold a [`CreateTableScript`] that creates the table elsewhere. It is
+//! encoded as versioned JSON, so new fields do not break older records. Speed does not matter, because a shape is
+//! decoded once per table, not once per row.
 //!
 //! Invariant: a body of the table (an encoded row, see `rowcodec`) has exactly one entry per element of
-//! [`TableDefinition::columns`], in that order. Generated columns are not in bodies, because the stream does not carry them. They
-//! are listed separately.
+//! [`TableDefinition::columns`], in that order. Generated columns are not in bodies, because the stream does not carry
+//! them. They are listed separately.
 
 use std::sync::Arc;
 

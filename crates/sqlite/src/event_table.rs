@@ -22,8 +22,8 @@ const ATTEMPT: &str = "read table events";
 /// LIMIT: maximum number of events in a page. Reading them takes a few milliseconds, and may delay Teleport's writes.
 const PAGE_EVENTS: usize = 4096;
 
-/// Reads the state of the log that [`judge`](super::log_continuity::judge) needs to check the position `cursor`. `now`: our clock,
-/// in nanoseconds.
+/// Reads the state of the log that [`judge`](super::log_continuity::judge) needs to check the position `cursor`. `now`:
+/// our clock, in nanoseconds.
 pub(crate) fn log_state(
     view: &ReadTransaction<'_>,
     cursor: &EventLogPosition,

@@ -1,10 +1,10 @@
 //! What Teleport's data means, whichever backend stores it. Of driftless, it uses only `driftless-core`.
 //!
-//! Start with [`cluster_summary`], which reads a cluster's name and certificate authorities. [`item_converter`] converts the cluster's
-//! state between backends, and [`audit`] its audit events. [`filter`] leaves out, renames and masks resources. [`init`]
-//! reads `teleport.yaml` and Helm values, and [`standby`] checks those of the second cluster. [`live_cluster_guard`] keeps a
-//! pipeline from writing over a running cluster. [`damage_policy`] tells a disaster from housekeeping, and [`resource_undo`] takes back
-//! a mistake.
+//! Start with [`cluster_summary`], which reads a cluster's name and certificate authorities. [`item_converter`]
+//! converts the cluster's state between backends, and [`audit`] its audit events. [`filter`] leaves out, renames and
+//! masks resources. [`init`] reads `teleport.yaml` and Helm values, and [`standby`] checks those of the second cluster.
+//! [`live_cluster_guard`] keeps a pipeline from writing over a running cluster. [`damage_policy`] tells a disaster from
+//! housekeeping, and [`resource_undo`] takes back a mistake.
 #![warn(unreachable_pub)]
 
 pub mod audit;

@@ -1,8 +1,8 @@
 //! The contract tests, which run against every backend in the same way.
 //!
-//! A backend supplies a [`ConformanceRig`]: an empty source, an empty sink and their stores, and a way to write to the source with
-//! the backend's own tools. The macro at the end runs every test for that rig. Only the function that builds the rig
-//! knows the backend.
+//! A backend supplies a [`ConformanceRig`]: an empty source, an empty sink and their stores, and a way to write to the
+//! source with the backend's own tools. The macro at the end runs every test for that rig. Only the function that
+//! builds the rig knows the backend.
 //!
 //! No test passes because it does not apply. A backend names such a test under `except`, with the reason.
 

@@ -1,5 +1,5 @@
-//! The one [`TimingSettings`] of all tests: short periods, so that no test sits one out, and long limits, so that none trips
-//! over a busy machine. Only the test of a limit sets it short, with `TestSite::timing` or in its own options.
+//! The one [`TimingSettings`] of all tests: short periods, so that no test sits one out, and long limits, so that none
+//! trips over a busy machine. Only the test of a limit sets it short, with `TestSite::timing` or in its own options.
 
 use std::time::Duration;
 

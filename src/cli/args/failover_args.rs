@@ -100,7 +100,8 @@ pub(crate) struct FailbackArgs {
     /// Which pipelines.
     #[command(flatten)]
     pub sides: ConfigOrUrisArgs,
-    /// Overwrite the old backend even if it holds another cluster, or much that the live one has lost; create it if it is gone
+    /// Overwrite the old backend even if it holds another cluster, or much that the live one has lost; create it if it
+    /// is gone
     #[arg(long)]
     pub replace_copy: bool,
     /// Only print the IAM policies for both directions; connects to nothing

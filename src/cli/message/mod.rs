@@ -1,7 +1,7 @@
 //! Lays out what a person reads: the fact first, then its details, and each command that helps on a line of its own.
 //!
-//! A [`UserMessage`] says what there is to tell, and a [`TerminalStyle`] what the reader's stream can show. In a pipe or a log each
-//! part is one line. At a terminal, lines break between words, and never within a command.
+//! A [`UserMessage`] says what there is to tell, and a [`TerminalStyle`] what the reader's stream can show. In a pipe
+//! or a log each part is one line. At a terminal, lines break between words, and never within a command.
 
 #[cfg(test)]
 mod snapshot_tests;

@@ -14,7 +14,8 @@ use crate::pipeline::{brake_hold, progress_probe, verify};
 use crate::pipeline_ownership;
 
 /// Whether the replica has all that its source has. A cluster's state is also compared.
-/// Call it only if [the stream was quiet](super::source_activity::is_stream_quiet), which rules out sources with inexact heads.
+/// Call it only if [the stream was quiet](super::source_activity::is_stream_quiet), which rules out sources with
+/// inexact heads.
 pub(super) async fn is_up_to_date(route: &OpenPipeline) -> bool {
     let silent = async {
         loop {

@@ -281,7 +281,8 @@ fn is_missing_by_position(change: &LastDurableChange, reached: &Checkpoint) -> O
         .then_some(false)
 }
 
-/// The same by the replica's [last heartbeat](OpenPipeline::last_heartbeat): the server that made the change had a valid one then.
+/// The same by the replica's [last heartbeat](OpenPipeline::last_heartbeat): the server that made the change had a
+/// valid one then.
 fn is_missing_by_heartbeat(change: &LastDurableChange, heartbeat: Option<UnixMicros>) -> bool {
     heartbeat.is_some_and(|at| at + HEARTBEAT_TTL < change.time.as_microsecond())
 }

@@ -1,5 +1,5 @@
-//! `promote`, `gate`, `init --reverse` and `forget`, with the real program. No auth server takes part: these tests write what
-//! one would write.
+//! `promote`, `gate`, `init --reverse` and `forget`, with the real program. No auth server takes part: these tests
+//! write what one would write.
 
 use std::process::Command;
 

@@ -1,7 +1,8 @@
 //! Damages a journal while no process writes to it, and knows what each damage must cause.
 //!
-//! It knows the files only from their documentation (`crates/journal/src/header_format.rs`, `durable_offset.rs`), so that it does not
-//! repeat a mistake of the code. The mark tells it what was durable: data after the mark was never acknowledged.
+//! It knows the files only from their documentation (`crates/journal/src/header_format.rs`, `durable_offset.rs`), so
+//! that it does not repeat a mistake of the code. The mark tells it what was durable: data after the mark was never
+//! acknowledged.
 
 use std::collections::BTreeSet;
 use std::fs::{File, OpenOptions};

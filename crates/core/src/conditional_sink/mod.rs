@@ -1,9 +1,9 @@
 //! The sink of every store that has small transactions with conditions.
 //!
-//! A backend implements [`CheckpointStore`] and [`LaneCommitSender`]: it reads the records of a pipeline, and changes them in one
-//! transaction. The transaction fails if another process has changed the records in the meantime. This module decides
-//! the rest: what a claim changes, which pipeline may write to a [`DestinationKeyspace`], which commit comes next, and when to try
-//! again.
+//! A backend implements [`CheckpointStore`] and [`LaneCommitSender`]: it reads the records of a pipeline, and changes
+//! them in one transaction. The transaction fails if another process has changed the records in the meantime. This
+//! module decides the rest: what a claim changes, which pipeline may write to a [`DestinationKeyspace`], which commit
+//! comes next, and when to try again.
 //!
 //! Invariant: a claim reads the records, decides on a [`LaneTakeover`], and writes it in one transaction. That transaction
 //! fails if another process has changed any of these since the read:
@@ -106,8 +106,9 @@ pub trait CheckpointStore: Send + Sync + 'static {
     fn is_replaced(&self, own: &Self::Own) -> bool;
 
     /// Claims a lane: applies `takeover` to the records, in one transaction. `stored` holds the records as they were
-    /// read. `proof` (see [`NeighbourPipelines::proof`]) is set only for a new pipeline, and only if [`LaneClaim::foreign`] is
-    /// false. Returns the claimed lane, or `None` if another process has changed a record since it was read.
+    /// read. `proof` (see [`NeighbourPipelines::proof`]) is set only for a new pipeline, and only if
+    /// [`LaneClaim::foreign`] is false. Returns the claimed lane, or `None` if another process has changed a record
+    /// since it was read.
     fn claim(
         self: &Arc<Self>,
         claim: &LaneClaim,

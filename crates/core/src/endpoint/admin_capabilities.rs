@@ -112,8 +112,8 @@ pub trait BackendInspector: Send + Sync {
 
 /// A source that keeps its log for a pipeline until it is told not to, as with a replication slot.
 pub trait ReplicationSlotAdmin: Send + Sync {
-    /// Returns the name of a running stream that copies into this source, from the store whose [`BackendInspector::identity`] is
-    /// `place`.
+    /// Returns the name of a running stream that copies into this source, from the store whose
+    /// [`BackendInspector::identity`] is `place`.
     fn inbound_pipeline<'a>(&'a self, place: &'a str) -> BoxedFuture<'a, Option<String>>;
 
     /// Undoes what would harm the source while no process watches it. For example, a published table that has lost its

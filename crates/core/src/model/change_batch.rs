@@ -8,8 +8,10 @@
 //! transactions. A change between two resume points gets its position in one of three ways:
 //!
 //! - [`ChangePositionScheme::Ordinal`]: the previous mark, plus the number of changes since that resume point.
-//! - [`ChangePositionScheme::Key`]: the change's own key. For scans, where a count would not work: a second scan may find other rows.
-//! - [`ChangePositionScheme::Cursor`]: an encoding of the key that sorts in scan order. For scans that are not in bytewise key order.
+//! - [`ChangePositionScheme::Key`]: the change's own key. For scans, where a count would not work: a second scan may
+//!   find other rows.
+//! - [`ChangePositionScheme::Cursor`]: an encoding of the key that sorts in scan order. For scans that are not in
+//!   bytewise key order.
 //!
 //! Changes after the last resume point belong to a source transaction that is still open. A sink may stage them, but
 //! must not commit them as if they were complete.
@@ -100,7 +102,8 @@ pub struct PackedChange {
     table: u16,
     key: ArenaSpan,
     body: ArenaSpan,
-    /// The row's previous key, if `moved` is set. A batch with [`ChangePositionScheme::Cursor`] stores the cursor here instead.
+    /// The row's previous key, if `moved` is set. A batch with [`ChangePositionScheme::Cursor`] stores the cursor here
+    /// instead.
     from: ArenaSpan,
     at: UnixMicros,
 }
@@ -155,8 +158,8 @@ pub struct BatchBuffers {
     arena: Vec<u8>,
     changes: Vec<PackedChange>,
     points: Vec<BatchResumePoint>,
-    /// If no change has come since the last resume point, [`ChangeBatch::resume_at`] moves that resume point forward instead
-    /// of adding a new mark. For each moved mark, this list keeps the index and the original position, where a
+    /// If no change has come since the last resume point, [`ChangeBatch::resume_at`] moves that resume point forward
+    /// instead of adding a new mark. For each moved mark, this list keeps the index and the original position, where a
     /// transaction ended.
     ends: Vec<(usize, Position)>,
     tables: Vec<Arc<SourceTable>>,
@@ -352,8 +355,8 @@ impl ChangeBatch {
         delete.by_client = true;
     }
 
-    /// Appends a row that a scan found, as a put with a cursor. Only for batches with [`ChangePositionScheme::Cursor`], which the
-    /// store sets before the first change.
+    /// Appends a row that a scan found, as a put with a cursor. Only for batches with [`ChangePositionScheme::Cursor`],
+    /// which the store sets before the first change.
     ///
     /// The cursor grows bytewise from row to row and is never empty. It depends on the row's key alone, so that every
     /// scan finds a row at the same position.
@@ -516,9 +519,9 @@ impl ChangeBatch {
             .map(|index| self.row(index))
     }
 
-    /// Returns the position right after the change at `index`. With [`ChangePositionScheme::Ordinal`] that is always the previous mark
-    /// plus a count of changes. Even the last change of a transaction does not get the position of the next resume
-    /// point.
+    /// Returns the position right after the change at `index`. With [`ChangePositionScheme::Ordinal`] that is always
+    /// the previous mark plus a count of changes. Even the last change of a transaction does not get the position of
+    /// the next resume point.
     pub fn position(&self, index: usize) -> Position {
         match self.steps {
             ChangePositionScheme::Key => Position::at(self.row(index).key),

@@ -38,7 +38,8 @@ impl ChangeSelection {
         changes
     }
 
-    /// Keeps a batch alive, so that its changes can be picked. Returns the number of the batch for [`ChangeSelection::pick`].
+    /// Keeps a batch alive, so that its changes can be picked. Returns the number of the batch for
+    /// [`ChangeSelection::pick`].
     pub fn hold(&mut self, batch: &Arc<ChangeBatch>) -> u32 {
         let held = self
             .batches

@@ -127,8 +127,8 @@ impl EmptyPageCounter {
         })
     }
 
-    /// Counts an empty page that was requested at `asked`. If the shard now seems idle (see [`EmptyPageCounter::is_enough`]),
-    /// returns the time at which the previous empty page was requested.
+    /// Counts an empty page that was requested at `asked`. If the shard now seems idle (see
+    /// [`EmptyPageCounter::is_enough`]), returns the time at which the previous empty page was requested.
     pub(crate) fn page(&mut self, asked: Instant, second: Option<i64>) -> Option<Instant> {
         self.pages = self.pages.saturating_add(1);
         let before = self.last.replace(asked);

@@ -71,8 +71,8 @@ impl ShardPollSchedule {
         self.due
     }
 
-    /// Like [`ShardPollSchedule::due`], but may return an earlier time, because the caller needs a page that is requested at or
-    /// after `since`. The earlier time still respects the minimum pause and any backoff.
+    /// Like [`ShardPollSchedule::due`], but may return an earlier time, because the caller needs a page that is
+    /// requested at or after `since`. The earlier time still respects the minimum pause and any backoff.
     pub(crate) fn due_for(&self, since: Instant) -> Instant {
         let soonest = self.answered.map_or(since, |answered| {
             (answered + SOON.max(self.min_pause())).max(since)

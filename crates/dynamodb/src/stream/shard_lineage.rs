@@ -154,8 +154,8 @@ impl ShardLineage {
     /// Adds the new shards of a later `listing`, and notes which known shards are missing from that listing.
     ///
     /// # Errors
-    /// A [`StreamGap`] if records before a new shard may be missing. That shard and its descendants are not added; all other
-    /// new shards are.
+    /// A [`StreamGap`] if records before a new shard may be missing. That shard and its descendants are not added; all
+    /// other new shards are.
     pub(crate) fn listed(&mut self, listing: &[ListedShard], now: i64) -> Result<(), StreamGap> {
         self.add_listing(listing, now, |_| false)
     }

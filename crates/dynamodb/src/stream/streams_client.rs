@@ -1,8 +1,9 @@
 //! Calls the service to read a table's stream, and decides what each error means for the reader.
 //!
 //! AWS allows ten DescribeStream calls a second for a whole account, so this module spaces out its calls. It retries
-//! transient errors only in [`DynamoStreamsClient::list`] and [`DynamoStreamsClient::prove`]. For pages, [`super::poll_schedule`] decides when to
-//! try again. The service deletes old records by its own clock, so this module reads the time from the answers.
+//! transient errors only in [`DynamoStreamsClient::list`] and [`DynamoStreamsClient::prove`]. For pages,
+//! [`super::poll_schedule`] decides when to try again. The service deletes old records by its own clock, so this module
+//! reads the time from the answers.
 
 use std::fmt::Debug;
 use std::sync::Arc;

@@ -1,9 +1,10 @@
 //! Passes rows from the comparer to the loop that feeds the lanes. The *comparer* reads both stores during a resync or
 //! repair.
 //!
-//! The comparer opens a [`ChangedKeyWindow`], which records the keys that the tail changes. Then the comparer reads rows, and
-//! gives the loop these rows and the source's head. The loop passes the tail's changes to the lanes up to that head. It
-//! then closes the window, writes the rows whose keys did not change, and tells the comparer which rows to reread.
+//! The comparer opens a [`ChangedKeyWindow`], which records the keys that the tail changes. Then the comparer reads
+//! rows, and gives the loop these rows and the source's head. The loop passes the tail's changes to the lanes up to
+//! that head. It then closes the window, writes the rows whose keys did not change, and tells the comparer which rows
+//! to reread.
 
 use std::collections::HashSet;
 

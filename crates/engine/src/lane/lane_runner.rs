@@ -222,7 +222,8 @@ impl LaneRunner {
         Ok(LaneStepResult::Worked)
     }
 
-    /// While the sink is not consistent, completes the commit's patches from the source where needed; see [`PartialUpdateResolver`].
+    /// While the sink is not consistent, completes the commit's patches from the source where needed; see
+    /// [`PartialUpdateResolver`].
     async fn resolve(&mut self, commit: Arc<LaneCommit>) -> Result<Arc<LaneCommit>> {
         if self.signals.read_ahead.is_consistent() || !PartialUpdateResolver::any(&commit.changes) {
             self.staged.clear();

@@ -42,8 +42,8 @@ pub(crate) enum FollowEndReason {
 enum FollowWakeup {
     Batch(ChangeBatch),
     Compared(Result<ComparisonCounts>),
-    /// A side task has left something for the loop: a request of the comparer in `FollowBackgroundTasks::handoff`, the source's
-    /// head in `FollowBackgroundTasks::answer`, or its new lineage.
+    /// A side task has left something for the loop: a request of the comparer in `FollowBackgroundTasks::handoff`, the
+    /// source's head in `FollowBackgroundTasks::answer`, or its new lineage.
     Noted,
     /// The result of building the sink's deferred keys and indexes.
     Built(Result<()>),

@@ -4,8 +4,8 @@
 //! driftless uses a member only if the member knows a leader, is not a learner, and belongs to the cluster that
 //! answered first. Such a member never returns stale data. After a failure, the peers are tried in round-robin order.
 //!
-//! [`EtcdCluster::ask`] is for requests that are safe to repeat, and may try each peer once. [`EtcdCluster::once`] sends any
-//! other request only once, and its caller decides what a lost answer means.
+//! [`EtcdCluster::ask`] is for requests that are safe to repeat, and may try each peer once. [`EtcdCluster::once`]
+//! sends any other request only once, and its caller decides what a lost answer means.
 
 pub(crate) mod lease_expiry_reader;
 

@@ -23,15 +23,17 @@ use crate::read_rows::EtcdRowReader;
 
 /// LIMIT: the most leases that one read polls. The setting `lease_budget` limits the rate of these requests.
 const AT_ONCE: usize = 16;
-/// LIMIT: a [`LeaseRefreshJob`] with fewer keys than this also takes the keys of the next renewed lease, to save round trips.
+/// LIMIT: a [`LeaseRefreshJob`] with fewer keys than this also takes the keys of the next renewed lease, to save round
+/// trips.
 const KEYS_PER_JOB: usize = 1_000;
 /// LIMIT: bytes of rows that are read at once. A new stream reports no head until it has scanned all keys for leases,
 /// one page in each round trip.
 const PAGE_BYTES: usize = 2 << 20;
 /// Pause before the next read if the cluster did not answer.
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
-/// LIMIT: keys in `LeaseRefresher::touched`. While a read runs, driftless remembers each key that the stream delivers, to drop
-/// outdated rows from the read's result. If the stream delivers more keys than this, driftless repeats the read.
+/// LIMIT: keys in `LeaseRefresher::touched`. While a read runs, driftless remembers each key that the stream delivers,
+/// to drop outdated rows from the read's result. If the stream delivers more keys than this, driftless repeats the
+/// read.
 const TOUCHED_MAX: usize = 100_000;
 
 /// A queued read: the keys whose rows are still to be read.

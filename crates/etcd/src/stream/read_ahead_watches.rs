@@ -92,7 +92,8 @@ impl ReadAheadWatches {
 
     /// Waits until the caller has work to do. Cancel-safe. `cursor` is the stream's revision.
     /// - `Made`: an attempt to open a watch has finished. Call [`ReadAheadWatches::take`].
-    /// - `Delivering`: `cursor` has reached the next watch, and it has responded. Call [`ReadAheadWatches::take_next_watch`].
+    /// - `Delivering`: `cursor` has reached the next watch, and it has responded. Call
+    ///   [`ReadAheadWatches::take_next_watch`].
     pub(super) async fn ready(&mut self, cursor: i64) -> ReadAheadEvent {
         let Self { links, making, .. } = self;
         let delivering = async {

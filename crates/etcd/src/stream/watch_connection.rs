@@ -1,4 +1,5 @@
-//! Opens and reads one watch at one member. [`WatchConnection::open`] first checks that the cluster still has the needed history.
+//! Opens and reads one watch at one member. [`WatchConnection::open`] first checks that the cluster still has the
+//! needed history.
 //!
 //! If the server reports its progress reliably, the watch covers only the prefix. If not, it covers all keys, so that
 //! every revision brings an event. Then the stream needs no progress notifications, and notices if the server leaves

@@ -1,13 +1,13 @@
 //! Reads the past of a source from its journal: the changes between two checkpoints, and the snapshots that the journal
-//! keeps. A [`ReplaySpan`] is such a range of changes. A [`RecoveryPoint`] is a checkpoint at which no source transaction is
-//! open.
+//! keeps. A [`ReplaySpan`] is such a range of changes. A [`RecoveryPoint`] is a checkpoint at which no source
+//! transaction is open.
 //!
-//! [`ReplaySource`] is a [`Source`] like any other, and [`SnapshotStore`] is a `RowStore`. So a pipeline copies them to a destination as
-//! it copies a live source.
+//! [`ReplaySource`] is a [`Source`] like any other, and [`SnapshotStore`] is a `RowStore`. So a pipeline copies them to
+//! a destination as it copies a live source.
 //!
 //! Invariants: a span begins and ends between source transactions. Nothing after a gap or damage is ever returned. A
-//! snapshot is used only if the span reaches the checkpoint at which the snapshot is consistent. A [`ReplaySource`] does not
-//! wait for new changes: it reports when the destination has everything, and its caller stops the pipeline.
+//! snapshot is used only if the span reaches the checkpoint at which the snapshot is consistent. A [`ReplaySource`]
+//! does not wait for new changes: it reports when the destination has everything, and its caller stops the pipeline.
 
 mod base_snapshot;
 mod batch_split;

@@ -44,8 +44,8 @@ pub struct RecoveryPoint {
     pub has_more: bool,
     /// The latest known commit time up to `at`. Meaningful only for [`RecoveryTarget::Time`].
     pub latest: Option<jiff::Timestamp>,
-    /// The time of a change before a [`RecoveryTarget::Time`] that `at` lacks, because the source gave it only together with
-    /// later ones. SQLite does that with a backlog.
+    /// The time of a change before a [`RecoveryTarget::Time`] that `at` lacks, because the source gave it only together
+    /// with later ones. SQLite does that with a backlog.
     pub left_out: Option<UnixMicros>,
 }
 

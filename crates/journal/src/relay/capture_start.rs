@@ -1,9 +1,9 @@
 //! Decides where a capture begins.
 //!
 //! A capture reads the source into the journal. It begins where the journal ends, if the source still has the later
-//! changes. Otherwise the journal records a gap, and the start depends on the [`CaptureRequester`]. If a stream has requested
-//! the capture, the start is that stream's checkpoint, or a new pin. If no stream has, the capture begins as early as
-//! the source allows, because destinations that connect later may need all changes.
+//! changes. Otherwise the journal records a gap, and the start depends on the [`CaptureRequester`]. If a stream has
+//! requested the capture, the start is that stream's checkpoint, or a new pin. If no stream has, the capture begins as
+//! early as the source allows, because destinations that connect later may need all changes.
 
 use driftless_core::error::{Error, ErrorKind, Result};
 use driftless_core::model::{ChangeBatch, ChangePositionScheme, Checkpoint, PartitionId, Position};

@@ -3,8 +3,9 @@
 //! If the source blames tables, the next capture continues without them. Once it has passed a newer head, it ends, and
 //! the capture after it has them again.
 //!
-//! Invariant: each such step is a gap of the history, followed by a [`JournalEventRecord::Continued`](crate::JournalEventRecord::Continued). Only
-//! followers read across it, and those that want one of its tables fail with that table.
+//! Invariant: each such step is a gap of the history, followed by a
+//! [`JournalEventRecord::Continued`](crate::JournalEventRecord::Continued). Only followers read across it, and those
+//! that want one of its tables fail with that table.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -11,16 +11,16 @@
 //! Each destination has a *follower*, which reads the ring while it keeps up, and the journal while it is behind. The
 //! *hub* is the state that they share.
 //!
-//! The [`Source`] that [`JournalRelay::source`] returns has the same positions as the original one. So a stream can continue
-//! from the original source if the journal is lost.
+//! The [`Source`] that [`JournalRelay::source`] returns has the same positions as the original one. So a stream can
+//! continue from the original source if the journal is lost.
 //!
 //! Invariants: the source discards only the history that `release_tracker` allows. A capture continues exactly where the
 //! journal ends, or the journal records a gap there. A destination that is behind does not slow the others, because it
 //! holds none of their batches.
 //!
 //! If a capture fails, every follower fails with the same fault, and its pipeline decides whether to retry. The next
-//! tail that a pipeline opens starts another capture. If no pipeline opens a tail, `capture_restart` starts the capture. After
-//! the disk has failed, no capture starts any more.
+//! tail that a pipeline opens starts another capture. If no pipeline opens a tail, `capture_restart` starts the
+//! capture. After the disk has failed, no capture starts any more.
 
 mod backlog_batch_joiner;
 mod capture_restart;
@@ -162,8 +162,8 @@ pub async fn blocking<T: Send + 'static>(
 }
 
 impl JournalRelay {
-    /// Creates a relay for `source`. Reads nothing yet: [`JournalRelay::capture`], or the first stream that needs the journal,
-    /// starts the capture.
+    /// Creates a relay for `source`. Reads nothing yet: [`JournalRelay::capture`], or the first stream that needs the
+    /// journal, starts the capture.
     pub fn new(source: Arc<dyn Source>, settings: RelaySettings) -> Arc<Self> {
         Arc::new(Self {
             observer: SourceHeadObserver::of(&source, &settings),

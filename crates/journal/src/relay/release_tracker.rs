@@ -1,9 +1,9 @@
 //! Decides which part of its history the source may forget. Pure: does no I/O.
 //!
 //! Invariant: the source keeps everything that the journal does not durably hold, because a restart continues there.
-//! With `AckPolicy::Sink`, the journal is only a cache that may be lost. So the source also keeps what any destination lacks.
-//! There is one exception: if the source's history has reached half of its size limit, the source may forget everything
-//! that the journal has. Destinations that are behind then read the journal.
+//! With `AckPolicy::Sink`, the journal is only a cache that may be lost. So the source also keeps what any destination
+//! lacks. There is one exception: if the source's history has reached half of its size limit, the source may forget
+//! everything that the journal has. Destinations that are behind then read the journal.
 
 use std::collections::BTreeMap;
 

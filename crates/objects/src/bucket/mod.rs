@@ -1,7 +1,7 @@
 //! The objects in a bucket of S3 or GCS, or in a container of Azure, through the crate `object_store`.
 //!
-//! `signed_requests.rs` sends what that crate lacks: `bucket_listing.rs`, `object_attributes.rs` and `s3.rs` use it. `errors.rs` translates
-//! errors, and `iam_policy.rs` writes AWS policies.
+//! `signed_requests.rs` sends what that crate lacks: `bucket_listing.rs`, `object_attributes.rs` and `s3.rs` use it.
+//! `errors.rs` translates errors, and `iam_policy.rs` writes AWS policies.
 
 mod bucket_listing;
 mod bucket_protection;

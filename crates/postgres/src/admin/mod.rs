@@ -3,8 +3,8 @@
 //! - [`replication_slot`] and [`publication`] create, inspect and drop the replication slot and the publication.
 //! - [`wal_head`] finds the end of the server's log. [`snapshot_position`] finds a position from which the server keeps all
 //!   changes.
-//! - `create_database` creates the database of a destination. `endpoint_summary` reads the properties to compare between two
-//!   servers.
+//! - `create_database` creates the database of a destination. `endpoint_summary` reads the properties to compare
+//!   between two servers.
 //! - [`resume_check`] decides whether a stream can continue from a saved position.
 //!
 //! driftless changes a source only if `manage` allows it. If not, it returns an error with the statement to run.

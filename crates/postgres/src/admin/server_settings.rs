@@ -1,7 +1,7 @@
 //! Checks a server's settings.
 //!
-//! [`ServerSettings::read`] asks the server; the rest is pure. Each fix is written for the server's provider: a managed server
-//! has no `alter system`.
+//! [`ServerSettings::read`] asks the server; the rest is pure. Each fix is written for the server's provider: a managed
+//! server has no `alter system`.
 
 use std::collections::BTreeMap;
 

@@ -270,8 +270,8 @@ pub(crate) async fn by_oid(
     .await
 }
 
-/// Whether another server can read the binary form of every column, see [`TableDefinition::portable`]. Does not check that the
-/// source can stream binary, which needs PostgreSQL 14.
+/// Whether another server can read the binary form of every column, see [`TableDefinition::portable`]. Does not check
+/// that the source can stream binary, which needs PostgreSQL 14.
 pub fn binary_is_portable(tables: &[TableDefinition]) -> bool {
     tables.iter().all(|shape| shape.portable)
 }

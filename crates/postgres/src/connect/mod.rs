@@ -1,7 +1,8 @@
 //! Connects to PostgreSQL: from a connection string to an authenticated stream, with errors that say what went wrong.
 //!
-//! [`PostgresConnector`] is the only entry point. It opens two kinds of connection, which share the code up to the login: driver
-//! sessions ([`PostgresConnector::session`]), and replication connections that bypass the driver ([`PostgresConnector::replication`]).
+//! [`PostgresConnector`] is the only entry point. It opens two kinds of connection, which share the code up to the
+//! login: driver sessions ([`PostgresConnector::session`]), and replication connections that bypass the driver
+//! ([`PostgresConnector::replication`]).
 
 mod channel_binding;
 mod cloud_token;

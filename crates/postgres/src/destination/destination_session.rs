@@ -2,8 +2,8 @@
 //!
 //! The settings keep foreign keys and triggers from firing, and limit how long an abandoned session can hold locks.
 //! They also keep the secrets of failing statements out of the server's log. If the role may not change a setting, that is
-//! no error: [`DestinationSession::refused`] lists it. If the server's log still shows the parameters of statements, driftless
-//! sends Teleport's items as COPY data, which no server logs ([`DestinationSession::must_hide`]).
+//! no error: [`DestinationSession::refused`] lists it. If the server's log still shows the parameters of statements,
+//! driftless sends Teleport's items as COPY data, which no server logs ([`DestinationSession::must_hide`]).
 
 use std::collections::HashMap;
 use std::sync::Arc;

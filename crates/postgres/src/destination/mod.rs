@@ -28,7 +28,8 @@ pub struct DestinationDatabase {
     pub layout: DataLayout,
     /// Whether the database receives Teleport's audit events.
     pub is_audit: bool,
-    /// Whether other streams write to the same tables, each with its share of the keys: see [`PostgresOptions::has_siblings`].
+    /// Whether other streams write to the same tables, each with its share of the keys: see
+    /// [`PostgresOptions::has_siblings`].
     pub has_siblings: bool,
     /// See [`PostgresOptions::has_secrets`].
     pub has_secrets: bool,
@@ -100,8 +101,8 @@ impl DestinationDatabase {
         self.fitted.lock().get(table).cloned()
     }
 
-    /// Stores what [`DestinationDatabase::record_fit`] has recorded for `shapes`, so that the next process knows which columns
-    /// are new.
+    /// Stores what [`DestinationDatabase::record_fit`] has recorded for `shapes`, so that the next process knows which
+    /// columns are new.
     pub(crate) async fn save_fits(
         &self,
         client: &Client,

@@ -1,8 +1,9 @@
 //! Writes a commit's changes to the destination's tables, in an open transaction.
 //!
 //! The order is: clear tables, read missing values, delete, patch, put. Values can be missing because the stream leaves
-//! out large (TOASTed) values that did not change. There are four ways to write rows ([`RowWriteMethod`]), which differ in cost
-//! and in the conflicts that they avoid. If a write violates a unique constraint, the writer tries the next way.
+//! out large (TOASTed) values that did not change. There are four ways to write rows ([`RowWriteMethod`]), which differ
+//! in cost and in the conflicts that they avoid. If a write violates a unique constraint, the writer tries the next
+//! way.
 //! Invariant: all ways except [`RowWriteMethod::MakeRoom`] have the same result.
 
 use std::collections::HashMap;

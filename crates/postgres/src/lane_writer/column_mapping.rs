@@ -1,7 +1,7 @@
 //! Maps each column of a source's table to a column of the destination.
 //!
-//! Columns are matched by name, so their order may differ. Invariant: a [`TableColumnMapping`] exists only if every column of the
-//! source's shape has a writable column of the same name in the destination.
+//! Columns are matched by name, so their order may differ. Invariant: a [`TableColumnMapping`] exists only if every
+//! column of the source's shape has a writable column of the same name in the destination.
 
 use std::sync::Arc;
 

@@ -477,8 +477,9 @@ impl PostgresLaneWriter {
         self.number = commit.number;
     }
 
-    /// Rolls back after a commit from [`PostgresLaneWriter::send_pipelined`] has failed. At this point, all later commits have
-    /// failed too, and their answers were read. Afterwards the session has no open transaction, or is closed.
+    /// Rolls back after a commit from [`PostgresLaneWriter::send_pipelined`] has failed. At this point, all later
+    /// commits have failed too, and their answers were read. Afterwards the session has no open transaction, or is
+    /// closed.
     pub(crate) async fn clean_up(&mut self, out_of_sync: bool) {
         if out_of_sync {
             self.session = None;

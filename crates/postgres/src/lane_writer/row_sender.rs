@@ -97,8 +97,8 @@ impl RowSender<'_> {
     }
 
     /// Encodes one chunk of `rows` as arrays, one array per column. The chunk begins at row `from`, and ends once it
-    /// has `limit` bytes. Returns the chunk's number of rows, a [`StatementInput`] that describes the arrays, and the arrays
-    /// themselves. See [`RowSender::run`] for `columns` and `keys`.
+    /// has `limit` bytes. Returns the chunk's number of rows, a [`StatementInput`] that describes the arrays, and the
+    /// arrays themselves. See [`RowSender::run`] for `columns` and `keys`.
     pub(crate) fn array_feed<'b>(
         &self,
         binding: &'b TableColumnMapping,

@@ -1,5 +1,5 @@
-//! Keeps a reader (an open statement, or the sorted keys of a `SortedKeyRun`) between the pages of a range, so that the next
-//! page continues where the last one ended.
+//! Keeps a reader (an open statement, or the sorted keys of a `SortedKeyRun`) between the pages of a range, so that the
+//! next page continues where the last one ended.
 //!
 //! Invariant: a page gets a reader only if that reader is exactly where the page begins. A reader at another position
 //! belongs to an abandoned scan, and is dropped.

@@ -103,7 +103,8 @@ impl SortedKeyRun {
 }
 
 impl PostgresStore {
-    /// Reads a page from a [`SortedKeyRun`]. If no index has the scan's order, a live store does so for all pages but the first.
+    /// Reads a page from a [`SortedKeyRun`]. If no index has the scan's order, a live store does so for all pages but
+    /// the first.
     pub(super) async fn page_of_run(
         &self,
         range: &ScanRange,

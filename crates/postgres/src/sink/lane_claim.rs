@@ -157,7 +157,8 @@ pub(crate) async fn decide(
             writers,
         )?;
     }
-    // A later claim may have the flag only because of another pipeline, which need not stay; see `checkpoint_records::inspect`.
+    // A later claim may have the flag only because of another pipeline, which need not stay; see
+    // `checkpoint_records::inspect`.
     LaneTakeover::of(
         &LaneClaim {
             foreign: claim.foreign && known.is_none(),

@@ -279,7 +279,8 @@ impl PostgresChangeStream {
             .expect("the tail must hold a batch before it returns one")
     }
 
-    /// Processes frames until the tail must wait for something, or must return its batch. The [`FramePauseReason`] says which.
+    /// Processes frames until the tail must wait for something, or must return its batch. The [`FramePauseReason`] says
+    /// which.
     fn process_frames(&mut self, frames: &[u8]) -> Result<FramePauseReason> {
         loop {
             let Some((frame, length)) =

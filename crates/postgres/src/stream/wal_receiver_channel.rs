@@ -112,7 +112,8 @@ impl WalReceiverChannel {
         self.for_receiver.notified().await;
     }
 
-    /// Whether the receiver must close the connection, because the tail was dropped or [`WalReceiverChannel::abort`] was called.
+    /// Whether the receiver must close the connection, because the tail was dropped or [`WalReceiverChannel::abort`]
+    /// was called.
     pub(crate) fn close_requested(&self) -> bool {
         self.state().close_requested
     }

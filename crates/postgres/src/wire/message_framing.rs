@@ -4,7 +4,8 @@
 //! log, here one pgoutput message) or `k` (keepalive). Between these messages, the server may send notices, parameter
 //! changes, an error, or the end of the copy (<https://www.postgresql.org/docs/current/protocol-replication.html>,
 //! "START_REPLICATION", and <https://www.postgresql.org/docs/current/protocol-message-formats.html>). driftless has its
-//! own parser, because the driver's parser fails at `CopyBothResponse`. Unknown messages become [`ReplicationServerMessage::Other`].
+//! own parser, because the driver's parser fails at `CopyBothResponse`. Unknown messages become
+//! [`ReplicationServerMessage::Other`].
 
 use driftless_core::error::{Error, Result};
 
@@ -13,7 +14,8 @@ use super::wire_reader::WireReader;
 
 /// Bytes before the payload of any message: tag and length.
 pub(crate) const HEADER: usize = 5;
-/// Bytes before the pgoutput message in a [`ReplicationServerMessage::Data`]: the header, the tag `w`, two positions and a time.
+/// Bytes before the pgoutput message in a [`ReplicationServerMessage::Data`]: the header, the tag `w`, two positions
+/// and a time.
 pub(crate) const DATA_HEADER: usize = HEADER + 1 + 8 + 8 + 8;
 /// Microseconds between the Unix epoch and PostgreSQL's, 2000-01-01.
 pub(crate) const EPOCH_MICROS: i64 = 946_684_800_000_000;

@@ -192,8 +192,9 @@ pub(crate) fn table_of(head: &[u8], streamed: bool) -> Option<u32> {
     rest.u32()
 }
 
-/// Parses one message. Set `streamed` if it comes between [`PgoutputMessage::StreamStart`] and [`PgoutputMessage::StreamStop`]. Returns
-/// an xid and the message. The xid is 0 unless the message is streamed and carries one.
+/// Parses one message. Set `streamed` if it comes between [`PgoutputMessage::StreamStart`] and
+/// [`PgoutputMessage::StreamStop`]. Returns an xid and the message. The xid is 0 unless the message is streamed and
+/// carries one.
 ///
 /// # Errors
 /// Corrupt if `message` is not a message of protocol versions 1 to 4, or if bytes are missing or left over.

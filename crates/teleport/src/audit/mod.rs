@@ -3,8 +3,8 @@
 //! Both backends treat the events as a raw table. If source and destination have the same backend, driftless copies the
 //! rows unchanged. Between two backends, keys and bodies differ. The engine learns nothing about events:
 //!
-//! - [`source_transform`] converts each row to the destination's encoding, under a key that holds the keys of both sides. It also
-//!   announces uploaded recordings.
+//! - [`source_transform`] converts each row to the destination's encoding, under a key that holds the keys of both
+//!   sides. It also announces uploaded recordings.
 //! - [`sink_transform`] looks up rows by the destination's part of each key.
 //! - [`event_conversion`] converts a row, or leaves it out. Pure.
 //! - [`audit_retention`] says until when no pipeline may change or remove an event. Pure.

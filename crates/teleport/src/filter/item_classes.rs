@@ -4,8 +4,8 @@
 //! covers the key `/a` itself. In a key such as `/web/users/alice/pwd`, the component after the user's name decides. No
 //! other part of a key is parsed, because Teleport does not escape `/` within a component.
 //!
-//! A class says what an item is. What the filter does with the class is up to [`super::filter_rules`]. A key that matches no
-//! entry has no class; code that must not let a secret through treats it as a secret.
+//! A class says what an item is. What the filter does with the class is up to [`super::filter_rules`]. A key that
+//! matches no entry has no class; code that must not let a secret through treats it as a secret.
 
 use std::sync::LazyLock;
 

@@ -1,8 +1,8 @@
 //! Renames keys of the source for the destination, and finds the source's key for a renamed one. Pure.
 //!
-//! Two source keys never map to the same destination key. [`super::filter_rules`] checks that renamed keys cannot collide with
-//! each other. Other collisions cause an error at run time: if `/a/` is renamed to `/b/`, the filter refuses a source
-//! key `/b/x` that no rule renames.
+//! Two source keys never map to the same destination key. [`super::filter_rules`] checks that renamed keys cannot
+//! collide with each other. Other collisions cause an error at run time: if `/a/` is renamed to `/b/`, the filter
+//! refuses a source key `/b/x` that no rule renames.
 
 use driftless_core::error::{Error, Result};
 

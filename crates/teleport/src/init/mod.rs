@@ -1,7 +1,8 @@
 //! Derives the configuration of driftless from a cluster's `teleport.yaml` or Helm values. It connects to nothing.
 //!
-//! Only this file reads files. `cluster_stores` and `helm_values` find the stores of a cluster, `config_plan` gives each store a
-//! destination, and `config_text` writes the YAML. A password goes only into a file with mode 0600, never into a message.
+//! Only this file reads files. `cluster_stores` and `helm_values` find the stores of a cluster, `config_plan` gives
+//! each store a destination, and `config_text` writes the YAML. A password goes only into a file with mode 0600, never
+//! into a message.
 
 mod backup_files;
 pub(crate) mod cluster_stores;

@@ -1,6 +1,7 @@
 //! Finds out on a quiet day what would stop the standby's auth servers, or make them harm the cluster.
 //!
-//! [`StandbyCluster`] is what the operator has told driftless. [`StandbyReadinessReview`] compares it with the cluster in the replica.
+//! [`StandbyCluster`] is what the operator has told driftless. [`StandbyReadinessReview`] compares it with the cluster
+//! in the replica.
 
 use std::fmt;
 use std::sync::Arc;

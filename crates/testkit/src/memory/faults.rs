@@ -1,9 +1,9 @@
 //! Decides what goes wrong at each call to the reference backend.
 //!
-//! Each call asks a [`FaultPlan`] what happens to the call: its [`CallOutcome`]. The simulation uses a plan that is driven by a
-//! seed. A test of a fixed sequence of events uses a [`ScriptedFaults`]. The backend has no randomness, clock or thread, so the
-//! same outcomes give the same run. The caller may not see the true outcome: for example, it may get an error for a
-//! commit that was applied.
+//! Each call asks a [`FaultPlan`] what happens to the call: its [`CallOutcome`]. The simulation uses a plan that is
+//! driven by a seed. A test of a fixed sequence of events uses a [`ScriptedFaults`]. The backend has no randomness,
+//! clock or thread, so the same outcomes give the same run. The caller may not see the true outcome: for example, it
+//! may get an error for a commit that was applied.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;

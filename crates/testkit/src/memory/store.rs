@@ -1,7 +1,7 @@
 //! Reads the rows of a memory source, either the current ones or those of one moment.
 //!
-//! Readers may lag behind the log (`MemoryDatabase::with_lagging_readers`). In that case `RowStore::visible` waits until the test
-//! calls `MemoryDatabase::settle`. A frozen store always shows the same moment.
+//! Readers may lag behind the log (`MemoryDatabase::with_lagging_readers`). In that case `RowStore::visible` waits
+//! until the test calls `MemoryDatabase::settle`. A frozen store always shows the same moment.
 
 use std::sync::Arc;
 

@@ -1,5 +1,5 @@
-//! `make prove PROVE=dynamodb-types`: copies and changes tables with every attribute type, every pair of key types, indexes and
-//! settings. boto3 must show equal tables, in the simulator and, in the long tier, in DynamoDB Local.
+//! `make prove PROVE=dynamodb-types`: copies and changes tables with every attribute type, every pair of key types,
+//! indexes and settings. boto3 must show equal tables, in the simulator and, in the long tier, in DynamoDB Local.
 
 use driftless_testkit::boto::{DynamoServer, bytes, name};
 use driftless_testkit::dynamodb_attributes::{item, keys, put_at, servers, sorted_at, table};

@@ -174,8 +174,8 @@ impl ChangeBatch {
         self.steps = ChangePositionScheme::Key;
     }
 
-    /// Switches a batch from [`ChangePositionScheme::Key`] to [`ChangePositionScheme::Cursor`], with each change's current key as its cursor. A
-    /// filter can then edit a key without changing the position.
+    /// Switches a batch from [`ChangePositionScheme::Key`] to [`ChangePositionScheme::Cursor`], with each change's
+    /// current key as its cursor. A filter can then edit a key without changing the position.
     fn carry_cursors(&mut self) {
         if self.steps == ChangePositionScheme::Key {
             for change in &mut self.buffers.changes {

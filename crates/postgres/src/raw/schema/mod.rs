@@ -1,8 +1,8 @@
 //! Gives a raw destination the schema of its source, with `pg_dump` and `pg_restore`.
 //!
-//! Each [`SchemaCopyStage`] dumps both sides, and restores the entries that the destination lacks. So any stage can be repeated
-//! after a crash, and objects that the source gains later arrive in the same way. An object that differs is never
-//! replaced or removed: [`SchemaSync::differences`] has the statement for the operator.
+//! Each [`SchemaCopyStage`] dumps both sides, and restores the entries that the destination lacks. So any stage can be
+//! repeated after a crash, and objects that the source gains later arrive in the same way. An object that differs is
+//! never replaced or removed: [`SchemaSync::differences`] has the statement for the operator.
 
 mod pg_dump_archive;
 mod pg_dump_toc;
