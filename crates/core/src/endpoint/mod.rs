@@ -3,7 +3,7 @@
 //! To open a side, driftless parses its settings and looks at files, but does not connect. So driftless reports
 //! mistakes in the settings of either side before it connects to any store.
 //!
-//! [`EndpointSettings::open_source`] returns a [`OpenedSource`], and [`EndpointSettings::open_sink`] a [`OpenedSink`].
+//! [`EndpointSettings::open_source`] returns an [`OpenedSource`], and [`EndpointSettings::open_sink`] an [`OpenedSink`].
 //! What only some backends have is a capability with a type of its own, such as a [`ReplicationSlotAdmin`] or a
 //! [`DatabaseAdmin`].
 
