@@ -601,7 +601,7 @@ impl PreparedResume {
     /// Checks that the changes may be accepted.
     ///
     /// # Errors
-    /// Config, if they leave no cluster, without [`crate::Permissions::replace_copy`].
+    /// Config, if they leave no cluster, without [`crate::Overrides::replace_copy`].
     pub fn admit(&self) -> Result<()> {
         for BrakeHoldPreview { name, held, .. } in self.previews() {
             let has_replica = self.holds.iter().any(|(_, preview)| preview.name == *name);

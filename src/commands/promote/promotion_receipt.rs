@@ -127,7 +127,7 @@ impl PromotionReceipt {
         }
     }
 
-    /// Whether the operator must choose between the state before the damage and [`crate::Permissions::accept_held`].
+    /// Whether the operator must choose between the state before the damage and [`crate::Overrides::accept_held`].
     pub fn awaits_choice(&self) -> bool {
         !self.promoted
             && !self.held_left_out
