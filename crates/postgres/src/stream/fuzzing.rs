@@ -5,7 +5,7 @@ use std::sync::{Arc, LazyLock};
 use driftless_core::batch_pool::BatchPool;
 use driftless_core::convert::ItemCodec as _;
 use driftless_core::convert::column_reader::ColumnReader as _;
-use driftless_core::error::{Error, Result};
+use driftless_core::error::{Error, ErrorKind, Result};
 use driftless_core::model::{
     ChangeBatch, ChangeOp, Checkpoint, PartitionId, RowChange, SourceTable,
 };
@@ -25,8 +25,6 @@ use crate::wire::{Lsn, test_decoding};
 
 /// Stands before each message of the output plugin. The harness replaces it by the header of a frame.
 const SEPARATOR: &[u8] = b"\n--\n";
-/// The last error of a stream in which the tail has found nothing wrong.
-const END: &str = "the input has ended";
 /// LIMIT: bytes of a batch. So few that most streams fill several.
 const BATCH_BYTES: usize = 512;
 
@@ -70,11 +68,8 @@ pub fn pgoutput(input: &[u8]) -> Result<()> {
     let link = Arc::new(WalReceiverChannel::default());
     let frames = framed(input);
     let length = frames.len();
-    link.finish(
-        frames,
-        length,
-        DisconnectReason::Failed(Error::transient(END)),
-    );
+    // The tail itself never stops a pipeline, so this error means that it has found nothing wrong.
+    link.finish(frames, length, DisconnectReason::Failed(Error::stopped()));
     let mut tail = PostgresChangeStream::new(
         link,
         PartitionId::new("fuzz"),
@@ -91,7 +86,7 @@ pub fn pgoutput(input: &[u8]) -> Result<()> {
     loop {
         match runtime.block_on(tail.next()) {
             Ok(batch) => read_rows(&batch)?,
-            Err(error) if error.to_string() == END => return Ok(()),
+            Err(error) if error.kind() == ErrorKind::Stopped => return Ok(()),
             Err(error) => return Err(error),
         }
     }
