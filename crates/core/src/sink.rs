@@ -44,12 +44,14 @@ pub trait Sink: Send + Sync {
     /// journal, because such a source has no current rows.
     fn attach_source(&self, _source: &Arc<dyn RowStore>) {}
 
-    /// Reads the sink's record of a pipeline, or `None` if there is none. Claims nothing and creates nothing.
+    /// Reads the sink's record of a pipeline, or `None` if there is none. Claims nothing and creates nothing. The record
+    /// includes every claim, commit and removal that this sink has confirmed.
     fn inspect<'a>(&'a self, pipeline: &'a PipelineId) -> BoxedFuture<'a, Option<PipelineRecord>>;
 
     /// Claims one lane for a new owner, in one step: loads the lane's record and raises its epoch, so that the previous
     /// owner can no longer commit. Creates driftless' own tables and the layout's schema if they are missing. On
-    /// return, no commit of the previous owner is in flight.
+    /// return, no commit of the previous owner is in flight. Of two claims at once, only one succeeds. The other may
+    /// fail as [`crate::error::ErrorKind::Transient`], and learns the reason at its next attempt.
     ///
     /// [`crate::lane_ownership::LaneTakeover`] decides what the claim changes. If the copied data is gone but the
     /// checkpoints remain, the sink adds [`crate::model::CheckpointMarker::Replaced`] to the checkpoint of each lane.

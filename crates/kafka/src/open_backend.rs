@@ -86,6 +86,7 @@ pub(crate) fn sink(settings: &KafkaSettings, pipeline: &PipelineOptions<'_>) -> 
         index,
         catalog: Arc::clone(&catalog),
         memory: pipeline.memory,
+        unconfirmed_epoch: Arc::default(),
     };
     Ok(OpenedSink {
         inspector: Arc::new(KafkaInspector { topic, role }),

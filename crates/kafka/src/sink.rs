@@ -4,7 +4,7 @@
 //! previous producer: Kafka ends its open transaction, and refuses its later transactions.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use driftless_core::convert::column_reader::ColumnReader;
 use driftless_core::error::{Error, Result};
@@ -84,6 +84,8 @@ pub(crate) struct KafkaSink {
     pub(crate) catalog: Arc<CapturedSourceCatalog>,
     /// Memory budget of the pipeline, in bytes.
     pub(crate) memory: usize,
+    /// The epoch of a claim that this process has sent, but has not seen in the topic. It may still appear there.
+    pub(crate) unconfirmed_epoch: Arc<Mutex<Option<u64>>>,
 }
 
 impl KafkaSink {
@@ -127,11 +129,12 @@ impl KafkaSink {
         self.refuse_other_pipeline(claim, &metadata)?;
         let record = metadata.record(&claim.pipeline);
         // An earlier claim of this process may have lost its response, and become visible only now.
+        let unconfirmed = *self.unconfirmed_epoch.lock();
         let own = record
             .iter()
             .filter(|record| record.owner == claim.owner)
             .flat_map(|record| &record.lanes)
-            .next();
+            .find(|lane| Some(lane.epoch) == unconfirmed);
         let claim = LaneClaim {
             seen_epoch: own.map(|lane| lane.epoch).or(claim.seen_epoch),
             ..claim.clone()
@@ -198,9 +201,14 @@ impl KafkaSink {
             lane: lane.clone(),
         });
         state.advance(lane.number, &lane.checkpoint);
+
+        *self.unconfirmed_epoch.lock() = Some(lane.epoch);
         transactions.write_state(&state)?;
         self.index.note_committed(&state.ends);
-        self.wait_until_visible(&claim.pipeline, lane.epoch)?;
+        // Wait until readers see the claim. Otherwise the next session could conclude that another process made it.
+        self.topic.read()?;
+        *self.unconfirmed_epoch.lock() = None;
+
         Ok((
             lane.clone(),
             Box::new(KafkaWriter::new(
@@ -211,21 +219,6 @@ impl KafkaSink {
                 survey,
             )?),
         ))
-    }
-
-    /// Waits until readers see the claim with this epoch. Otherwise the next session could conclude that another
-    /// process made this claim.
-    fn wait_until_visible(&self, pipeline: &PipelineId, epoch: u64) -> Result<()> {
-        let begun = Instant::now();
-        while begun.elapsed() < self.topic.timing().limits.broker {
-            let record = self.topic.read()?.record(pipeline);
-            if record.is_some_and(|record| record.lanes.iter().all(|lane| lane.epoch >= epoch)) {
-                return Ok(());
-            }
-            std::thread::sleep(Duration::from_millis(5));
-        }
-        Err(Error::transient("Kafka does not show the new claim yet")
-            .during(self.topic.attempt("claim")))
     }
 
     /// Chooses a new [`TopicCaptureState::lineage`] if `state` is new or the topic has lost records. A new lineage

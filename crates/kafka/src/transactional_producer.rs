@@ -219,6 +219,8 @@ impl TransactionalProducer {
         self.flush()?;
         self.producer
             .commit_transaction(self.topic.timing().limits.request)
-            .map_err(|error| self.translate_error(&error))
+            .map_err(|error| self.translate_error(&error))?;
+        self.topic.note_committed(self.serial);
+        Ok(())
     }
 }

@@ -1151,6 +1151,22 @@ pub async fn a_forgotten_pipeline_leaves_its_data_and_nothing_else(rig: Conforma
 }
 
 pub async fn only_one_of_two_concurrent_new_pipelines_gets_the_sink(rig: ConformanceRig) {
+    race_two_new_pipelines(rig, LoserIsRefused::AtOnce).await;
+}
+
+pub async fn the_loser_of_two_concurrent_new_pipelines_is_refused_by_its_next_attempt(
+    rig: ConformanceRig,
+) {
+    race_two_new_pipelines(rig, LoserIsRefused::ByItsNextAttempt).await;
+}
+
+#[derive(Clone, Copy, PartialEq)]
+enum LoserIsRefused {
+    AtOnce,
+    ByItsNextAttempt,
+}
+
+async fn race_two_new_pipelines(rig: ConformanceRig, when: LoserIsRefused) {
     for round in 0..8 {
         let claim = |name| LaneClaim {
             pipeline: PipelineId::new(format!("{}-{name}-{round}", rig.pipeline)),
@@ -1170,10 +1186,16 @@ pub async fn only_one_of_two_concurrent_new_pipelines_gets_the_sink(rig: Conform
         let two = claim("two");
         let (a, b) = tokio::join!(rig.sink.claim(&one), rig.sink.claim(&two));
         let taken = [(&one, a.map(drop)), (&two, b.map(drop))];
-        let (won, lost): (Vec<_>, Vec<_>) = taken.iter().partition(|(_, taken)| taken.is_ok());
-        assert_eq!((won.len(), lost.len()), (1, 1), "round {round}: {taken:?}");
-        let winner = &won[0].0.pipeline;
-        let error = lost[0].1.as_ref().unwrap_err();
+        let (winner, loser, mut error) = match taken {
+            [(winner, Ok(())), (loser, Err(error))] | [(loser, Err(error)), (winner, Ok(()))] => {
+                (&winner.pipeline, loser, error)
+            }
+            taken => panic!("round {round}: exactly one must win: {taken:?}"),
+        };
+
+        if when == LoserIsRefused::ByItsNextAttempt && error.kind() == ErrorKind::Transient {
+            error = rig.sink.claim(loser).await.map(drop).unwrap_err();
+        }
         assert_eq!(error.kind(), ErrorKind::Config, "{error}");
         assert!(
             error.to_string().contains(&format!("pipeline {winner}")),

@@ -33,6 +33,8 @@ use crate::topic::partition_reader::PartitionReader;
 /// How long [`KafkaTopic::read`] caches an error. Without the cache, each pipeline would retry the read and time out in
 /// turn.
 const ERROR_TTL: Duration = Duration::from_secs(1);
+/// Pause between two checks whether readers see a commit.
+const VISIBILITY_INTERVAL: Duration = Duration::from_millis(2);
 
 /// The settings of a topic.
 #[derive(Debug)]
@@ -184,6 +186,8 @@ pub(crate) struct KafkaTopic {
     pub(crate) group: Mutex<Option<Arc<GroupConsumer>>>,
     reading: Mutex<StateTopicReader>,
     cached: Mutex<TopicCaptureMetadata>,
+    /// The serial of the last state that this process has committed, unless a read has failed since.
+    committed: Mutex<RecordSequenceNumber>,
     /// By topic and partition: the offset after the last rejected record, and the number of such records.
     rejected: Mutex<HashMap<(String, i32), (i64, u64)>>,
 }
@@ -206,14 +210,14 @@ impl KafkaTopic {
             connection: options.connection.clone(),
             probe: OnceLock::new(),
         });
-        let (group, reading, cached, rejected) = Default::default();
         Self {
             options,
             cluster,
-            group,
-            reading,
-            cached,
-            rejected,
+            group: Mutex::default(),
+            reading: Mutex::default(),
+            cached: Mutex::default(),
+            committed: Mutex::default(),
+            rejected: Mutex::default(),
         }
     }
 
@@ -320,8 +324,40 @@ impl KafkaTopic {
         connect::blocking(move || work(&topic))
     }
 
-    /// Reads the state that is committed now. Blocks. Requests that wait at the same time share one read.
+    /// Notes that this process has committed the state with this `serial`.
+    pub(crate) fn note_committed(&self, serial: RecordSequenceNumber) {
+        *self.committed.lock() = serial;
+    }
+
+    /// Reads the state that is committed now. Blocks. Kafka answers a transaction a moment before readers see it, so
+    /// this waits for the last commit of this process.
     pub(crate) fn read(&self) -> Result<TopicCaptureMetadata> {
+        let committed = *self.committed.lock();
+        let metadata = self.read_up_to(committed);
+        if metadata.is_err() {
+            // The topic may have lost that commit, and then no read would succeed again.
+            *self.committed.lock() = RecordSequenceNumber::default();
+        }
+        metadata
+    }
+
+    fn read_up_to(&self, serial: RecordSequenceNumber) -> Result<TopicCaptureMetadata> {
+        let begun = Instant::now();
+        loop {
+            let metadata = self.read_visible()?;
+            if metadata.serial >= serial {
+                return Ok(metadata);
+            }
+            if begun.elapsed() > self.timing().limits.broker {
+                return Err(Error::transient("Kafka does not show the last commit")
+                    .during(self.attempt("read")));
+            }
+            std::thread::sleep(VISIBILITY_INTERVAL);
+        }
+    }
+
+    /// Reads the state that readers see now. Requests that wait at the same time share one read.
+    fn read_visible(&self) -> Result<TopicCaptureMetadata> {
         let asked = Instant::now();
         let mut reading = self.reading.lock();
         if reading

@@ -4,26 +4,21 @@
 
 use std::path::Path;
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
 
 use driftless_core::convert::ItemSizeLimit;
 use driftless_core::endpoint::{EndpointSettings, OpenedSink};
-use driftless_core::error::{ErrorKind, Result};
 use driftless_core::model::{
     BackendItem, ChangeBatch, ChangeOp, ChangePositionScheme, ChangeSelection, CheckpointMarker,
-    LaneClaim, LaneCommit, LaneRecord, OwnerId, PartitionId, PipelineId, PipelineRecord, Position,
-    RowChange, SourceTable, StoredPipelineSettings,
+    LaneClaim, LaneCommit, OwnerId, PartitionId, Position, RowChange, StoredPipelineSettings,
 };
-use driftless_core::sink::{CommitLimits, Sink, SinkWriter};
-use driftless_core::source::BoxedFuture;
+use driftless_core::sink::{Sink, SinkWriter};
 use driftless_core::timing_settings::{VARIABLE, wall_clock};
 use driftless_core::yaml::ExpansionEnvironment;
 use driftless_testkit::conformance::{
     ConformanceRig, RowKind, SourceWrite, pipeline, pipeline_options,
 };
-use driftless_testkit::kafka::{PATIENCE, name, shared};
+use driftless_testkit::kafka::{name, shared};
 use tokio::runtime::Handle;
-use tokio::sync::RwLock;
 
 /// An environment that has only the timing of the tests.
 struct TestTiming;
@@ -52,124 +47,18 @@ const UNUSED: &str = "{ type: sqlite, path: /unused }";
 fn open_capture(topic: &str, state_dir: &Path) -> OpenedSink {
     let [src, dst] = sides(UNUSED, topic);
     let endpoint = dst.open_sink(&pipeline_options(&*src, &*dst, state_dir));
-    let endpoint = endpoint.unwrap();
-    let sink = PatientSink {
-        sink: Arc::clone(&endpoint.sink),
-        claiming: RwLock::default(),
-    };
-    OpenedSink {
-        sink: Arc::new(sink),
-        ..endpoint
-    }
-}
-
-/// Waits out two things that the engine does not mind, and that the tests would take for faults:
-///
-/// - Kafka answers a transaction a moment before readers see it.
-/// - Of two claims at once, one may fence the producer of the other, whose error is then transient.
-struct PatientSink {
-    sink: Arc<dyn Sink>,
-    /// Shared by first attempts, so that a second one comes after them all.
-    claiming: RwLock<()>,
-}
-
-async fn until_readers_see(
-    sink: &dyn Sink,
-    pipeline: &PipelineId,
-    is_seen: impl Fn(Option<PipelineRecord>) -> bool,
-) {
-    let seen = async {
-        while !is_seen(sink.inspect(pipeline).await.unwrap()) {
-            tokio::time::sleep(Duration::from_millis(2)).await;
-        }
-    };
-    let seen = tokio::time::timeout(PATIENCE, seen).await;
-    seen.expect("readers see the transaction");
-}
-
-impl Sink for PatientSink {
-    fn limits(&self) -> CommitLimits {
-        self.sink.limits()
-    }
-
-    fn inspect<'a>(&'a self, pipeline: &'a PipelineId) -> BoxedFuture<'a, Option<PipelineRecord>> {
-        self.sink.inspect(pipeline)
-    }
-
-    fn claim<'a>(
-        &'a self,
-        claim: &'a LaneClaim,
-    ) -> BoxedFuture<'a, (LaneRecord, Box<dyn SinkWriter>)> {
-        Box::pin(async {
-            let shared = self.claiming.read().await;
-            let mut claimed = self.sink.claim(claim).await;
-            drop(shared);
-
-            if matches!(&claimed, Err(error) if error.kind() == ErrorKind::Transient) {
-                let _alone = self.claiming.write().await;
-                claimed = self.sink.claim(claim).await;
-            }
-
-            let (lane, writer) = claimed?;
-            let writer = PatientWriter {
-                writer,
-                sink: Arc::clone(&self.sink),
-                pipeline: claim.pipeline.clone(),
-            };
-            Ok((lane, Box::new(writer) as Box<dyn SinkWriter>))
-        })
-    }
-
-    fn prepare<'a>(&'a self, tables: &'a [Arc<SourceTable>], load: bool) -> BoxedFuture<'a, ()> {
-        self.sink.prepare(tables, load)
-    }
-
-    fn forget<'a>(
-        &'a self,
-        pipeline: &'a PipelineId,
-        seen: &'a PipelineRecord,
-    ) -> BoxedFuture<'a, ()> {
-        Box::pin(async {
-            self.sink.forget(pipeline, seen).await?;
-            until_readers_see(&*self.sink, pipeline, |record| record.is_none()).await;
-            Ok(())
-        })
-    }
-}
-
-struct PatientWriter {
-    writer: Box<dyn SinkWriter>,
-    sink: Arc<dyn Sink>,
-    pipeline: PipelineId,
-}
-
-impl SinkWriter for PatientWriter {
-    fn stage<'a>(&'a mut self, changes: &'a Arc<ChangeSelection>) -> BoxedFuture<'a, ()> {
-        self.writer.stage(changes)
-    }
-
-    fn commit(&mut self, commit: Arc<LaneCommit>) -> BoxedFuture<'static, ()> {
-        let number = commit.number;
-        let answer = self.writer.commit(commit);
-        let sink = Arc::clone(&self.sink);
-        let pipeline = self.pipeline.clone();
-        Box::pin(async move {
-            answer.await?;
-            let has_it = |record: Option<PipelineRecord>| record.unwrap().lanes[0].number >= number;
-            until_readers_see(&*sink, &pipeline, has_it).await;
-            Ok(())
-        })
-    }
+    endpoint.unwrap()
 }
 
 /// Fills the topic that the rig has as its source.
 struct SourceCapture {
+    sink: Arc<dyn Sink>,
     writer: Box<dyn SinkWriter>,
     commits: u64,
 }
 
 impl SourceCapture {
-    async fn start(sink: &dyn Sink) -> Self {
+    async fn start(sink: Arc<dyn Sink>) -> Self {
         let claim = LaneClaim {
             pipeline: pipeline(),
             lane: 0,
@@ -186,7 +75,11 @@ impl SourceCapture {
         };
         let (_, writer) = sink.claim(&claim).await.unwrap();
 
-        let mut capture = Self { writer, commits: 0 };
+        let mut capture = Self {
+            sink,
+            writer,
+            commits: 0,
+        };
         capture.commit(&[]).await;
         capture
     }
@@ -209,6 +102,9 @@ impl SourceCapture {
                 .collect(),
         };
         self.writer.commit(Arc::new(commit)).await.unwrap();
+
+        // Kafka answers a moment before other clients see the commit. The capture's own read waits for that.
+        self.sink.inspect(&pipeline()).await.unwrap();
     }
 }
 
@@ -258,7 +154,7 @@ async fn rig() -> ConformanceRig {
     let [from, to] =
         ["contracts", "copied"].map(|hint| shared().yaml(&name(hint), ", partitions: 1"));
 
-    let capture = SourceCapture::start(&*open_capture(&from, folder.path()).sink).await;
+    let capture = SourceCapture::start(open_capture(&from, folder.path()).sink).await;
     let capture = Mutex::new(capture);
     let write = move |writes: &[SourceWrite]| {
         let mut capture = capture.lock().unwrap();
@@ -292,8 +188,8 @@ driftless_testkit::conformance!(
         a_keepalive_of_an_older_epoch_changes_nothing: "a capture sends no keepalives",
         each_lane_has_its_own_record: "a topic has one lane, and the configuration refuses more",
         a_new_lane_count_keeps_the_rows_and_drops_the_positions: "a topic has one lane",
-        the_owner_too_must_name_the_current_epoch: "the owner's last claim may become visible only during its next one",
         the_control_record_is_compare_and_set_and_outlives_pipelines: "no cluster can run on a topic",
     }
 );
-driftless_testkit::conformance!(@each rig, only_one_of_two_concurrent_new_pipelines_gets_the_sink);
+// A claim fences the producer of the other before it has written its own record.
+driftless_testkit::conformance!(@each rig, the_loser_of_two_concurrent_new_pipelines_is_refused_by_its_next_attempt);
