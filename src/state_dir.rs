@@ -159,10 +159,14 @@ impl ObservedPeriods {
         self.paused_since = self.paused_since.or(self.complete.map(followed_until));
     }
 
-    /// Whether the time `at` lies in a pause, also in one that has not ended.
-    pub(crate) fn is_paused_at(&self, at: UnixMicros) -> bool {
-        self.paused_since.is_some_and(|since| since < at)
-            || self.pauses.iter().any(|pause| pause.contains(at))
+    /// Returns the pause in which the time `at` lies. One that has not ended lasts until `now`. Pure.
+    pub(crate) fn pause_at(&self, at: UnixMicros, now: UnixMicros) -> Option<CapturePause> {
+        if let Some(ended) = self.pauses.iter().find(|pause| pause.contains(at)) {
+            return Some(*ended);
+        }
+
+        let from = self.paused_since.filter(|since| *since < at)?;
+        Some(CapturePause { from, until: now })
     }
 
     /// Notes a backlog if the next observation, `complete`, follows the last by more than the `usual_delay`. Pure.

@@ -12,7 +12,7 @@ use driftless_core::error::{Error, Result};
 use driftless_core::model::commit_time;
 use driftless_core::source::BoxedFuture;
 use driftless_core::telemetry::{names, timestamp_seconds};
-use driftless_core::timing_settings::TimingSettings;
+use driftless_core::timing_settings::{TimingSettings, wall_clock};
 use driftless_engine::engine_status::PipelinePhase;
 use driftless_journal::JournalReader;
 use driftless_journal::relay::{JournalRelay, blocking};
@@ -184,10 +184,9 @@ impl ContinuousBackup {
 
             // A restore would refuse that time. The first answer, or else the next, has ended the pause.
             for _ in 0..2 {
-                if !reader_dir
-                    .observed(timeline)
-                    .is_paused_at(asked.as_microsecond())
-                {
+                let observed = reader_dir.observed(timeline);
+                let pause = observed.pause_at(asked.as_microsecond(), wall_clock());
+                if pause.is_none() {
                     break;
                 }
                 asked = Timestamp::now();
@@ -271,7 +270,7 @@ impl ContinuousBackup {
             .then(|| self.status.get());
         if replica
             .as_ref()
-            .is_some_and(|replica| replica.phase == PipelinePhase::Held)
+            .is_some_and(|replica| replica.progress.phase == PipelinePhase::Held)
         {
             // The source may be gone, and the backup must learn of the hold.
             self.relay.open_folder()?;
@@ -284,7 +283,7 @@ impl ContinuousBackup {
         }
         self.unchecked = None;
 
-        let is_followed = self.pipeline.dst.is_some() && self.status.get().consistent;
+        let is_followed = self.pipeline.dst.is_some() && self.status.get().progress.consistent;
         self.shipper.uploader.standing = if is_followed {
             ProductionSourceEvidence::Followed
         } else {
@@ -348,7 +347,7 @@ impl ContinuousBackup {
     /// Lets the members follow the state into its backup, or into a branch of that.
     fn direct_members(&self, shipped: &Result<Option<BackedUpPeriod>>) {
         let target = match shipped {
-            _ if self.status.get().phase == PipelinePhase::Passive
+            _ if self.status.get().progress.phase == PipelinePhase::Passive
                 && !self.relay.is_capturing() =>
             {
                 None

@@ -588,22 +588,17 @@ impl CaptureObservationTimes {
     /// Returns the pause in which the time `at` lies. A capture records one only when it has caught up, so it may be
     /// one that has not ended.
     fn pause_at(&self, at: UnixMicros) -> Option<CapturePause> {
-        if let Some(ended) = self.observed.pauses.iter().find(|pause| pause.contains(at)) {
-            return Some(*ended);
+        let now = wall_clock();
+        let recorded = self.observed.pause_at(at, now);
+        if recorded.is_some() || self.observed.paused_since.is_some() {
+            return recorded;
         }
 
-        let from = match self.observed.paused_since {
-            Some(since) => Some(since).filter(|since| at > *since),
-            None => {
-                let usual_delay = self.usual_delay?;
-                self.observed
-                    .complete
-                    .filter(|last| at - last > usual_delay)
-            }
-        };
-        from.map(|from| CapturePause {
-            from,
-            until: wall_clock(),
+        let usual_delay = self.usual_delay?;
+        let last = self.observed.complete?;
+        (at - last > usual_delay).then_some(CapturePause {
+            from: last,
+            until: now,
         })
     }
 }
