@@ -34,7 +34,7 @@ pub(crate) async fn run(
     stop: CancellationToken,
 ) -> Result<()> {
     let local = StateDir::new(&config.state_dir, &status.get().name);
-    let phase = status.get().phase;
+    let phase = status.get().progress.phase;
     let _ownership = match pipeline_builder::own(&local, status, &stop).await {
         Err(error) if error.kind() == ErrorKind::Stopped => return Ok(()),
         owned => owned?,
@@ -65,7 +65,7 @@ pub(crate) async fn run(
 
 /// Shows how far the journal is behind, for a pipeline whose events go into another one's backup.
 async fn report_lag(reader: &JournalRelay, status: &LiveStatus, every: Duration) -> Infallible {
-    if status.reports().backup.is_some() || status.get().phase == PipelinePhase::Promoted {
+    if status.reports().backup.is_some() || status.get().progress.phase == PipelinePhase::Promoted {
         return std::future::pending().await;
     }
 

@@ -39,10 +39,11 @@ impl ReplicaBrakeState {
             .is_some_and(|hold| hold.accepted.is_none());
         Self {
             consent: OperatorAcceptedDamage {
-                given: session_plan::last_consent(&replica.frontier),
+                given: session_plan::last_consent(&replica.progress.frontier),
                 applied: replica
+                    .progress
                     .complete
-                    .filter(|_| replica.consistent || is_held)
+                    .filter(|_| replica.progress.consistent || is_held)
                     .and_then(commit_time),
             },
             hold: replica.hold,

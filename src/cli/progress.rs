@@ -98,8 +98,8 @@ impl ProgressLine {
             )
         });
         let now = shared.get();
-        let rows = RateMeter::starting_at(now.walk.rows);
-        let changes = RateMeter::starting_at(now.changes);
+        let rows = RateMeter::starting_at(now.progress.walk.rows);
+        let changes = RateMeter::starting_at(now.progress.changes);
         let since = Instant::now();
         Self {
             shared,
@@ -115,13 +115,13 @@ impl ProgressLine {
     fn tick(&mut self, now: Instant) {
         let status = self.shared.get();
         let elapsed = now.saturating_duration_since(self.since);
-        let rows = self.rows.rate(elapsed, status.walk.rows);
-        let changes = self.changes.rate(elapsed, status.changes);
+        let rows = self.rows.rate(elapsed, status.progress.walk.rows);
+        let changes = self.changes.rate(elapsed, status.progress.changes);
         let sentence = sentence(&status, rows, changes, elapsed);
         match &self.bar {
             Some(bar) => {
-                let walk = &status.walk;
-                let walking = is_walking(status.phase);
+                let walk = &status.progress.walk;
+                let walking = is_walking(status.progress.phase);
                 bar.set_length(if walking {
                     walk.ranges.max(1) as u64
                 } else {
@@ -130,12 +130,12 @@ impl ProgressLine {
                 bar.set_position(if walking {
                     walk.ranges_done as u64
                 } else {
-                    u64::from(status.consistent)
+                    u64::from(status.progress.consistent)
                 });
                 bar.set_message(printable(&sentence));
             }
             // Without bars, log progress only during a first copy or a resync.
-            None if is_walking(status.phase) => {
+            None if is_walking(status.progress.phase) => {
                 tracing::info!(pipeline = status.name, "{sentence}")
             }
             None => self.explain(&status, now),
@@ -175,14 +175,14 @@ fn is_walking(state: PipelinePhase) -> bool {
 /// Returns what a pipeline is doing, in one sentence. Pure.
 fn sentence(status: &EngineStatus, rows: f64, changes: f64, elapsed: Duration) -> String {
     let per_second = |rate: f64| number(rate.round() as u64);
-    match status.phase {
+    match status.progress.phase {
         PipelinePhase::Snapshot | PipelinePhase::Gap => {
-            let walk = &status.walk;
+            let walk = &status.progress.walk;
             let left = left(walk.ranges_done, walk.ranges, elapsed)
                 .map_or_else(String::new, |left| {
                     format!(", about {} left", duration(left))
                 });
-            let what = if status.phase == PipelinePhase::Snapshot {
+            let what = if status.progress.phase == PipelinePhase::Snapshot {
                 "copying"
             } else {
                 "resyncing after a gap"
@@ -200,7 +200,7 @@ fn sentence(status: &EngineStatus, rows: f64, changes: f64, elapsed: Duration) -
             )
         }
         PipelinePhase::CatchingUp | PipelinePhase::Following => {
-            let lag = status.lag.map_or_else(
+            let lag = status.progress.lag.map_or_else(
                 || "unknown".into(),
                 |lag| format!("{:.1} s", lag.as_secs_f64()),
             );
@@ -274,6 +274,8 @@ impl RateMeter {
 mod tests {
     use driftless_engine::engine_status::ScanProgress;
 
+    use driftless_engine::engine_status::PipelineProgress;
+
     use super::*;
 
     #[test]
@@ -321,16 +323,19 @@ mod tests {
             bytes: 6 << 20,
         };
         let mut status = EngineStatus {
-            phase: PipelinePhase::Snapshot,
-            walk,
+            progress: PipelineProgress {
+                phase: PipelinePhase::Snapshot,
+                walk,
+                ..PipelineProgress::default()
+            },
             ..EngineStatus::default()
         };
         assert_eq!(
             sentence(&status, 1_500.4, 0.0, Duration::from_secs(30)),
             "copying: 2/4 ranges, 12 000 rows, 6.0 MiB, 1 500 rows/s, about 30 s left"
         );
-        status.phase = PipelinePhase::Following;
-        status.lag = Some(Duration::from_millis(120));
+        status.progress.phase = PipelinePhase::Following;
+        status.progress.lag = Some(Duration::from_millis(120));
         assert_eq!(
             sentence(&status, 0.0, 42.0, Duration::ZERO),
             "following: lag 0.1 s, 42 changes/s"

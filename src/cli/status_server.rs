@@ -252,7 +252,7 @@ impl DashboardData {
             telemetry::pipeline(
                 &status.name,
                 &PipelineState::from(&status).to_string(),
-                status.lag_changes,
+                status.progress.lag_changes,
                 is_ready,
             );
         }

@@ -162,8 +162,8 @@ pub(crate) fn merged(siblings: Vec<Vec<CheckResult>>) -> Vec<CheckResult> {
             .find(|known| known.name != finding.name && general(known) == what)
         {
             Some(known) => {
-                (known.name, known.what) =
-                    (TopicPartition::pipeline(&finding.name).to_owned(), what)
+                known.name = TopicPartition::pipeline(&finding.name).to_owned();
+                known.what = what;
             }
             None => all.push(finding),
         }

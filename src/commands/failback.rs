@@ -411,10 +411,9 @@ async fn complete_replicas(config: &Config, routes: &[OpenPipeline]) -> Result<(
     let statuses = pipelines.statuses();
     // The records may be those of an earlier run, so the pipelines of this process must agree.
     let all_agree = || {
-        statuses
-            .iter()
-            .map(LiveStatus::get)
-            .all(|status| status.phase == PipelinePhase::Passive || status.consistent)
+        statuses.iter().map(LiveStatus::get).all(|status| {
+            status.progress.phase == PipelinePhase::Passive || status.progress.consistent
+        })
     };
     let complete = until(routes, |frontier| all_agree() && was_consistent(frontier));
     pipelines

@@ -130,7 +130,7 @@ impl BackgroundCaptureStarter {
                 && (leader.epoch == 0 || self.is_replica_out(status).await);
         }
 
-        if status.phase != PipelinePhase::Passive {
+        if status.progress.phase != PipelinePhase::Passive {
             // A first start with a mistake in `dst` must leave no slot behind.
             let has_history = self.backup.is_some() || self.journal.is_dir();
             return has_history && self.is_replica_out(status).await;
@@ -143,8 +143,9 @@ impl BackgroundCaptureStarter {
     }
 
     async fn is_replica_out(&self, status: &EngineStatus) -> bool {
-        let is_doubtful = status.phase == PipelinePhase::Starting || is_failing(status);
-        status.phase == PipelinePhase::Stopped || (is_doubtful && !self.replica_answers().await)
+        let is_doubtful = status.progress.phase == PipelinePhase::Starting || is_failing(status);
+        status.progress.phase == PipelinePhase::Stopped
+            || (is_doubtful && !self.replica_answers().await)
     }
 
     async fn replica_answers(&self) -> bool {
@@ -183,10 +184,10 @@ impl BackgroundCaptureStarter {
 }
 
 fn is_failing(status: &EngineStatus) -> bool {
-    !status.stall.is_zero() || matches!(status.reason, Some(StatusReason::Failed(_)))
+    !status.stall.is_zero() || matches!(status.progress.reason, Some(StatusReason::Failed(_)))
 }
 
 /// Whether the replica says that another process owns the pipeline.
 fn is_standing_by(status: &EngineStatus) -> bool {
-    status.phase == PipelinePhase::Passive && !is_failing(status)
+    status.progress.phase == PipelinePhase::Passive && !is_failing(status)
 }

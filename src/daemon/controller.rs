@@ -415,7 +415,7 @@ impl DaemonController {
             // A pipeline that waits for a site, or for an operator, may point the wrong way by now.
             let is_stuck = running.iter().any(|status| {
                 let status = status.get();
-                status.phase == PipelinePhase::Held || !status.stall.is_zero()
+                status.progress.phase == PipelinePhase::Held || !status.stall.is_zero()
             });
             if is_confirmed && !is_idle && !is_stuck && retry_at.is_none() {
                 continue;
@@ -649,7 +649,7 @@ async fn is_unclaimed(sites: &ClusterSites, direction: ReplicationDirection) -> 
 }
 
 fn has_stopped(status: &LiveStatus) -> bool {
-    status.get().phase == PipelinePhase::Stopped
+    status.get().progress.phase == PipelinePhase::Stopped
 }
 
 /// Sets the status of a pipeline that does not replicate in this term.

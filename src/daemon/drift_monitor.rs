@@ -52,7 +52,7 @@ pub(crate) async fn watch(
         tokio::time::sleep(route.timing.periods.guard).await;
         if !status
             .engine()
-            .read(|status| status.consistent && status.difference.is_none())
+            .read(|status| status.progress.consistent && status.difference.is_none())
         {
             continue;
         }

@@ -170,7 +170,7 @@ impl OpenedPipelineJob {
             let goes_on = || {
                 let has_peer = peers
                     .iter()
-                    .any(|peer| peer.get().phase != PipelinePhase::Stopped);
+                    .any(|peer| peer.get().progress.phase != PipelinePhase::Stopped);
                 !term.is_cancelled() && (has_peer || (has_backup && is_replica_in_use))
             };
             if let Err(error) = &ended
@@ -439,7 +439,9 @@ impl OpenedPipelines {
         };
         let (ran, done) = tokio::join!(Box::pin(self.run(&stops)), work);
 
-        let has_failed = statuses.iter().any(|status| status.get().reason.is_some());
+        let has_failed = statuses
+            .iter()
+            .any(|status| status.get().progress.reason.is_some());
         if has_failed { ran.and(done) } else { done }
     }
 
@@ -688,13 +690,11 @@ async fn follow_leader(leader: Option<&LiveStatus>, status: &LiveStatus) -> bool
     let Some(leader) = leader else { return false };
     loop {
         let EngineStatus {
-            phase,
-            epoch,
-            reason,
-            ..
+            progress, epoch, ..
         } = leader.get();
+        let phase = progress.phase;
         match phase {
-            PipelinePhase::Passive => status.show(phase, reason),
+            PipelinePhase::Passive => status.show(phase, progress.reason),
             _ => status.show(PipelinePhase::Starting, None),
         }
 
@@ -737,15 +737,17 @@ async fn saving_progress<T>(
             let status = status.get();
             if let (Some(complete), true) = (
                 status.complete_in_all(),
-                status.consistent && !status.has_doubtful_login(),
+                status.progress.consistent && !status.has_doubtful_login(),
             ) {
-                route.local.save_complete(complete, &status.frontier);
+                route
+                    .local
+                    .save_complete(complete, &status.progress.frontier);
                 if !std::mem::replace(&mut is_noted, true) {
                     route.local.note(|state| state.replicated = route.sides());
                 }
-                filled
-                    .iter()
-                    .for_each(|topic| topic.publish(status.lag.unwrap_or_default(), complete));
+                filled.iter().for_each(|topic| {
+                    topic.publish(status.progress.lag.unwrap_or_default(), complete)
+                });
             }
         }
     };
@@ -756,10 +758,10 @@ async fn saving_progress<T>(
         result = pipeline => {
             let status = status.get();
             let is_whole = status.is_settled
-                && was_consistent(&status.frontier)
+                && was_consistent(&status.progress.frontier)
                 && !status.has_doubtful_login();
             if let Some(complete) = status.complete_in_all().filter(|_| is_whole) {
-                route.local.save_complete(complete, &status.frontier);
+                route.local.save_complete(complete, &status.progress.frontier);
             }
             result
         }
@@ -871,9 +873,9 @@ async fn is_quiet(status: &LiveStatus, period: Duration) -> bool {
     loop {
         let status = status.get();
         // The head of a polled source is an estimate.
-        let is_evidence = status.consistent
+        let is_evidence = status.progress.consistent
             && status.feed.is_none()
-            && status.problem.is_none()
+            && status.progress.problem.is_none()
             && !status.has_doubtful_login();
         if !is_evidence || status.quiet_since != Some(since) {
             return false;

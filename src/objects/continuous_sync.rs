@@ -196,7 +196,7 @@ impl ObjectPipelineRunner<'_> {
     fn is_passive(&self) -> bool {
         self.leader
             .as_ref()
-            .is_some_and(|leader| leader.get().phase == PipelinePhase::Passive)
+            .is_some_and(|leader| leader.get().progress.phase == PipelinePhase::Passive)
     }
 
     /// Runs each listing when it is due. Never returns.

@@ -67,7 +67,7 @@ pub(crate) fn watch(
                 .set(timestamp_seconds(local.state().drilled));
             let status = status.get();
             if Instant::now() >= next
-                && (status.consistent || status.phase == PipelinePhase::Passive)
+                && (status.progress.consistent || status.progress.phase == PipelinePhase::Passive)
             {
                 note(&local, &*store, &*codec).await;
                 next = Instant::now() + periods.tables;

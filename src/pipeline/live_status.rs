@@ -2,11 +2,9 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
 
-use driftless_core::model::{Checkpoint, UnixMicros};
 use driftless_engine::engine_status::{
-    EngineStatus, EngineStatusHandle, PipelinePhase, ScanProgress,
+    EngineStatus, EngineStatusHandle, PipelinePhase, PipelineProgress,
 };
 use driftless_engine::status_reason::StatusReason;
 use parking_lot::Mutex;
@@ -17,26 +15,10 @@ use super::pipeline_status::PipelineStatus;
 #[derive(Clone, Debug)]
 pub(crate) struct LiveStatus {
     engine: EngineStatusHandle,
-    progress: Arc<Mutex<Option<ProgressOutsideEngine>>>,
+    /// Shown in place of the engine's while none runs the pipeline: before and after the engine, or because the pipeline
+    /// copies objects or only fills a backup.
+    progress: Arc<Mutex<Option<PipelineProgress>>>,
     reports: Arc<Mutex<MonitorReports>>,
-}
-
-/// How far a pipeline is while no engine runs it: before and after the engine, or because it copies objects or only
-/// fills a backup. The fields mean what those of [`EngineStatus`] mean, and are shown in their place.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct ProgressOutsideEngine {
-    pub phase: PipelinePhase,
-    pub reason: Option<StatusReason>,
-    pub problem: Option<String>,
-    pub consistent: bool,
-    pub complete: Option<UnixMicros>,
-    pub frontier: Checkpoint,
-    pub lag: Option<Duration>,
-    pub lag_changes: Option<u64>,
-    pub heads: u64,
-    pub walk: ScanProgress,
-    pub changes: u64,
-    pub left_out: u64,
 }
 
 /// What the tasks beside the engine have found.
@@ -81,44 +63,6 @@ pub struct BackupStatus {
     pub error: Option<String>,
 }
 
-impl ProgressOutsideEngine {
-    /// Goes on from where the engine has stopped.
-    fn after(engine: EngineStatus) -> Self {
-        Self {
-            phase: engine.phase,
-            reason: engine.reason,
-            problem: engine.problem,
-            consistent: engine.consistent,
-            complete: engine.complete,
-            frontier: engine.frontier,
-            lag: engine.lag,
-            lag_changes: engine.lag_changes,
-            heads: engine.heads,
-            walk: engine.walk,
-            changes: engine.changes,
-            left_out: engine.left_out,
-        }
-    }
-
-    fn in_place_of(self, engine: EngineStatus) -> EngineStatus {
-        EngineStatus {
-            phase: self.phase,
-            reason: self.reason,
-            problem: self.problem,
-            consistent: self.consistent,
-            complete: self.complete,
-            frontier: self.frontier,
-            lag: self.lag,
-            lag_changes: self.lag_changes,
-            heads: self.heads,
-            walk: self.walk,
-            changes: self.changes,
-            left_out: self.left_out,
-            ..engine
-        }
-    }
-}
-
 impl LiveStatus {
     /// Creates the status of a pipeline that does not run yet.
     pub(crate) fn new(name: &str) -> Self {
@@ -132,13 +76,13 @@ impl LiveStatus {
     /// Returns a copy of the status, with the program's progress while no engine runs.
     pub(crate) fn get(&self) -> EngineStatus {
         let progress = self.progress.lock().clone();
-        let mut status = match progress {
-            Some(progress) => progress.in_place_of(self.engine.get()),
-            None => self.engine.get(),
-        };
+        let mut status = self.engine.get();
+        if let Some(progress) = progress {
+            status.progress = progress;
+        }
 
         if let Some(of_schema) = self.reports.lock().schema_problem.clone() {
-            status.problem = Some(match status.problem {
+            status.progress.problem = Some(match status.progress.problem {
                 Some(other) => format!("{other}; {of_schema}"),
                 None => of_schema,
             });
@@ -168,12 +112,9 @@ impl LiveStatus {
     }
 
     /// Changes the program's progress, and shows it until an engine gets the status. Call it only while none runs.
-    pub(crate) fn update_progress<T>(
-        &self,
-        change: impl FnOnce(&mut ProgressOutsideEngine) -> T,
-    ) -> T {
+    pub(crate) fn update_progress<T>(&self, change: impl FnOnce(&mut PipelineProgress) -> T) -> T {
         let mut progress = self.progress.lock();
-        change(progress.get_or_insert_with(|| ProgressOutsideEngine::after(self.engine.get())))
+        change(progress.get_or_insert_with(|| self.engine.get().progress))
     }
 
     /// Shows in which phase a pipeline is that no engine runs, and why.
@@ -200,11 +141,7 @@ impl LiveStatus {
         *self.reports.lock() = MonitorReports::default();
 
         if let Some(progress) = &mut *self.progress.lock() {
-            *progress = ProgressOutsideEngine {
-                changes: progress.changes,
-                left_out: progress.left_out,
-                ..ProgressOutsideEngine::default()
-            };
+            *progress = progress.only_counters();
         }
     }
 }
@@ -217,12 +154,15 @@ mod tests {
     fn the_programs_progress_is_shown_until_an_engine_gets_the_status() {
         let status = LiveStatus::new("cluster-state");
         status.show(PipelinePhase::Passive, Some(StatusReason::Yielding));
-        assert_eq!(status.get().phase, PipelinePhase::Passive);
-        assert_eq!(status.engine().get().phase, PipelinePhase::Starting);
+        assert_eq!(status.get().progress.phase, PipelinePhase::Passive);
+        assert_eq!(
+            status.engine().get().progress.phase,
+            PipelinePhase::Starting
+        );
 
         status.hand_to_engine();
-        assert_eq!(status.get().phase, PipelinePhase::Starting);
-        assert_eq!(status.get().reason, None);
+        assert_eq!(status.get().progress.phase, PipelinePhase::Starting);
+        assert_eq!(status.get().progress.reason, None);
     }
 
     #[test]

@@ -71,7 +71,7 @@ impl From<PipelinePhase> for PipelineState {
 
 impl From<&EngineStatus> for PipelineState {
     fn from(status: &EngineStatus) -> Self {
-        match status.phase {
+        match status.progress.phase {
             // While the destination is away, no session asks the source.
             PipelinePhase::Starting | PipelinePhase::CatchingUp | PipelinePhase::Following
                 if !status.stall.is_zero() =>
@@ -278,7 +278,7 @@ impl From<&EngineStatus> for PipelineStatus {
         Self {
             name: status.name.clone(),
             state: status.into(),
-            host: match (&status.reason, status.phase) {
+            host: match (&status.progress.reason, status.progress.phase) {
                 (Some(StatusReason::OwnedBy(host)), _) => Some(host.clone()),
                 (_, PipelinePhase::Passive | PipelinePhase::Stopped) => None,
                 _ => Some(crate::pipeline_ownership::host()),
@@ -286,21 +286,21 @@ impl From<&EngineStatus> for PipelineStatus {
             consistent: status.is_known_consistent(),
             was_consistent: has_been_consistent(status),
             complete: status.complete_in_all().and_then(commit_time),
-            lag_seconds: status.lag.map(|lag| lag.as_secs_f64()),
-            lag_changes: status.lag_changes,
+            lag_seconds: status.progress.lag.map(|lag| lag.as_secs_f64()),
+            lag_changes: status.progress.lag_changes,
             feed: status.feed,
-            frontier: positions(&status.frontier),
+            frontier: positions(&status.progress.frontier),
             head: positions(&status.head),
-            heads: status.heads,
+            heads: status.progress.heads,
             epoch: status.epoch,
             reasons: reasons(status),
-            ranges: status.walk.ranges,
-            ranges_done: status.walk.ranges_done,
-            rows: status.walk.rows,
-            bytes: status.walk.bytes,
-            changes: status.changes,
+            ranges: status.progress.walk.ranges,
+            ranges_done: status.progress.walk.ranges_done,
+            rows: status.progress.walk.rows,
+            bytes: status.progress.walk.bytes,
+            changes: status.progress.changes,
             gaps: status.gaps,
-            left_out: status.left_out,
+            left_out: status.progress.left_out,
             objects: None,
             backup: None,
             unfit: None,
@@ -320,7 +320,7 @@ pub(crate) fn positions(checkpoint: &Checkpoint) -> String {
 
 /// Returns whether the copy of a pipeline is or was consistent, see [`was_consistent`].
 pub(crate) fn has_been_consistent(status: &EngineStatus) -> bool {
-    status.consistent || was_consistent(&status.frontier)
+    status.progress.consistent || was_consistent(&status.progress.frontier)
 }
 
 /// Returns whether the copy has ever been consistent, and has not been overwritten with other data since. `frontier` is
@@ -341,8 +341,10 @@ pub(crate) struct ProcessStatus {
 /// Returns the reason why an operator cannot rely on a pipeline yet, in one line, or `None` if the pipeline is ready.
 /// `budget` is the lag that the configuration allows.
 pub(crate) fn unready(status: &EngineStatus, budget: std::time::Duration) -> Option<String> {
-    let why = match status.phase {
-        PipelinePhase::Passive if status.reason == Some(StatusReason::AssignedElsewhere) => {
+    let why = match status.progress.phase {
+        PipelinePhase::Passive
+            if status.progress.reason == Some(StatusReason::AssignedElsewhere) =>
+        {
             return None;
         }
         PipelinePhase::Starting => "starting".to_owned(),
@@ -353,7 +355,7 @@ pub(crate) fn unready(status: &EngineStatus, budget: std::time::Duration) -> Opt
         PipelinePhase::Promoted => "no replica".to_owned(),
         PipelinePhase::Gap => "resyncing after a gap".to_owned(),
         PipelinePhase::CatchingUp | PipelinePhase::Following => {
-            let lag = match status.lag {
+            let lag = match status.progress.lag {
                 _ if !status.stall.is_zero()
                     || status.difference.is_some()
                     || login_problem(status).is_some()
@@ -369,7 +371,7 @@ pub(crate) fn unready(status: &EngineStatus, budget: std::time::Duration) -> Opt
                     return Some(reasons(status).to_string());
                 }
                 Some(lag) if lag > budget + status.feed_delay() => lag,
-                Some(_) => return status.problem.clone(),
+                Some(_) => return status.progress.problem.clone(),
             };
             format!(
                 "{:.1} s behind; `lag_budget` allows {:.1} s",
@@ -399,12 +401,12 @@ pub(crate) fn reasons(status: &EngineStatus) -> StatusReasons {
         status.tamper_alarm.map(StatusReason::Tampered),
         delay.map(StatusReason::TopicBehind),
         backlog(status),
-        (status.consistent && status.is_unconfirmed() && status.silence.is_zero())
+        (status.progress.consistent && status.is_unconfirmed() && status.silence.is_zero())
             .then_some(StatusReason::QuietStretch),
         status.difference.clone().map(StatusReason::Differs),
-        status.reason.clone(),
+        status.progress.reason.clone(),
         status.refusal.clone().map(StatusReason::Refused),
-        status.problem.clone().map(StatusReason::Problem),
+        status.progress.problem.clone().map(StatusReason::Problem),
         login_problem(status).map(StatusReason::Problem),
         waits.map(StatusReason::Waiting),
     ];
@@ -419,7 +421,7 @@ pub(crate) fn reasons(status: &EngineStatus) -> StatusReasons {
 fn login_problem(status: &EngineStatus) -> Option<String> {
     let is_known = !status.silence.is_zero()
         || !status.stall.is_zero()
-        || matches!(status.reason, Some(StatusReason::Failed(_)));
+        || matches!(status.progress.reason, Some(StatusReason::Failed(_)));
     [&status.source_login, &status.sink_login]
         .into_iter()
         .filter(|login| !(is_known && login.is_doubtful()))
@@ -449,7 +451,7 @@ pub(crate) fn is_source_silent(status: &EngineStatus) -> bool {
 /// Returns which side does not answer, for how long, and whether the copy has all received changes.
 fn outage(status: &EngineStatus) -> Vec<StatusReason> {
     let silent = StatusReason::SourceSilent(status.silence.as_secs());
-    match status.phase {
+    match status.progress.phase {
         PipelinePhase::Stopped | PipelinePhase::Promoted => Vec::new(),
         _ if !status.stall.is_zero() => {
             vec![StatusReason::DestinationStalled(status.stall.as_secs())]
@@ -480,16 +482,19 @@ const CURRENT: std::time::Duration = std::time::Duration::from_secs(2);
 /// small, or if the status already has another reason.
 fn backlog(status: &EngineStatus) -> Option<StatusReason> {
     let has_reason =
-        status.reason.is_some() || status.refusal.is_some() || !status.silence.is_zero();
+        status.progress.reason.is_some() || status.refusal.is_some() || !status.silence.is_zero();
     // After a restart of the pipeline, a lag of zero is stale: a failing source may have caused the restart.
-    let is_unconfirmed = status.lag.is_some_and(|lag| lag.is_zero());
-    let is_current = status.consistent
+    let is_unconfirmed = status.progress.lag.is_some_and(|lag| lag.is_zero());
+    let is_current = status.progress.consistent
         && !is_unconfirmed
-        && status.lag.is_some_and(|lag| lag < CURRENT + status.delay);
+        && status
+            .progress
+            .lag
+            .is_some_and(|lag| lag < CURRENT + status.delay);
     let is_paused = status
         .feed
         .is_some_and(|feed| feed.way == CaptureMethod::Paused);
-    if status.phase != PipelinePhase::CatchingUp
+    if status.progress.phase != PipelinePhase::CatchingUp
         || has_reason
         || is_paused
         || is_current
@@ -497,9 +502,9 @@ fn backlog(status: &EngineStatus) -> Option<StatusReason> {
     {
         return None;
     }
-    Some(match status.lag_changes {
+    Some(match status.progress.lag_changes {
         Some(changes @ 1..) => StatusReason::Unwritten(changes),
-        _ if !status.consistent => StatusReason::Unsettled,
+        _ if !status.progress.consistent => StatusReason::Unsettled,
         _ if is_unconfirmed => StatusReason::Unconfirmed,
         _ => StatusReason::Unread,
     })
@@ -517,14 +522,19 @@ fn because(why: &str, reason: &StatusReasons) -> String {
 mod tests {
     use std::time::Duration;
 
+    use driftless_engine::engine_status::PipelineProgress;
+
     use super::*;
 
     #[test]
     fn ready_means_consistent_with_lag_within_the_limit() {
         let status = |phase, consistent, lag: Option<u64>| EngineStatus {
-            phase,
-            consistent,
-            lag: lag.map(Duration::from_secs),
+            progress: PipelineProgress {
+                phase,
+                consistent,
+                lag: lag.map(Duration::from_secs),
+                ..PipelineProgress::default()
+            },
             ..EngineStatus::default()
         };
         for (phase, consistent, lag, why) in [
@@ -574,8 +584,11 @@ mod tests {
             );
         }
         let troubled = EngineStatus {
-            problem: Some("fix this".into()),
-            ..status(PipelinePhase::Following, true, Some(0))
+            progress: PipelineProgress {
+                problem: Some("fix this".into()),
+                ..status(PipelinePhase::Following, true, Some(0)).progress
+            },
+            ..EngineStatus::default()
         };
         assert_eq!(
             unready(&troubled, Duration::from_secs(5)).as_deref(),
@@ -586,8 +599,11 @@ mod tests {
             "fix this"
         );
         let late = EngineStatus {
-            reason: Some(StatusReason::Failed("catching up".into())),
-            lag: Some(Duration::from_secs(6)),
+            progress: PipelineProgress {
+                reason: Some(StatusReason::Failed("catching up".into())),
+                lag: Some(Duration::from_secs(6)),
+                ..troubled.progress
+            },
             ..troubled
         };
         let why = unready(&late, Duration::from_secs(5));
@@ -608,8 +624,11 @@ mod tests {
     #[test]
     fn silence_of_the_source_is_reported_with_its_duration() {
         let following = EngineStatus {
-            phase: PipelinePhase::Following,
-            consistent: true,
+            progress: PipelineProgress {
+                phase: PipelinePhase::Following,
+                consistent: true,
+                ..PipelineProgress::default()
+            },
             drained: true,
             ..EngineStatus::default()
         };
@@ -637,7 +656,10 @@ mod tests {
             writing.reasons.to_string()
         );
         let copying = PipelineStatus::from(&EngineStatus {
-            phase: PipelinePhase::Snapshot,
+            progress: PipelineProgress {
+                phase: PipelinePhase::Snapshot,
+                ..away.progress
+            },
             ..away
         });
         assert_eq!(
@@ -650,9 +672,12 @@ mod tests {
     fn restarted_pipeline_is_not_up_to_date_before_its_source_answers() {
         let lag = Some(Duration::ZERO);
         let restarted = EngineStatus {
-            phase: PipelinePhase::CatchingUp,
-            consistent: true,
-            lag,
+            progress: PipelineProgress {
+                phase: PipelinePhase::CatchingUp,
+                consistent: true,
+                lag,
+                ..PipelineProgress::default()
+            },
             ..EngineStatus::default()
         };
         assert_eq!(
@@ -661,7 +686,10 @@ mod tests {
         );
         assert_eq!(
             reasons(&EngineStatus {
-                lag: Some(Duration::from_millis(300)),
+                progress: PipelineProgress {
+                    lag: Some(Duration::from_millis(300)),
+                    ..restarted.progress
+                },
                 ..restarted
             })
             .to_string(),
@@ -673,9 +701,12 @@ mod tests {
     fn lagging_pipeline_reports_what_the_copy_lacks() {
         let behind = |consistent, lag_changes| {
             let status = EngineStatus {
-                phase: PipelinePhase::CatchingUp,
-                consistent,
-                lag_changes,
+                progress: PipelineProgress {
+                    phase: PipelinePhase::CatchingUp,
+                    consistent,
+                    lag_changes,
+                    ..PipelineProgress::default()
+                },
                 ..EngineStatus::default()
             };
             PipelineStatus::from(&status).reasons.to_string()

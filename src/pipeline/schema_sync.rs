@@ -33,7 +33,9 @@ pub(crate) async fn align(
     let mut tables = route.source.store.tables().await?;
     let now = wall_clock();
     let is_behind = |status: &EngineStatus| {
-        !status.consistent || status.complete < Some(now) || status.is_any_table_due()
+        !status.progress.consistent
+            || status.progress.complete < Some(now)
+            || status.is_any_table_due()
     };
     while running.is_some_and(|status| status.engine().read(is_behind)) {
         tokio::time::sleep(route.timing.periods.tick / 4).await;
@@ -76,7 +78,7 @@ pub(crate) async fn follow<T>(route: &OpenPipeline, status: &LiveStatus) -> T {
     let mut logged = Vec::new();
     let mut failing = None;
     while database(route).is_some() {
-        while !status.get().consistent {
+        while !status.get().progress.consistent {
             tokio::time::sleep(route.timing.periods.tick / 4).await;
         }
         let begun = Instant::now();

@@ -239,7 +239,7 @@ async fn repair_copy(config: &Config, pipeline: &PipelineConfig) -> Result<u64> 
         // Wait until the destination has recorded that the copy is complete. If the source is lost, `promote` needs
         // that record.
         let whole = async {
-            while !shared.get().consistent {
+            while !shared.get().progress.consistent {
                 brake_hold::refuse_held(&shared.get())?;
                 tokio::time::sleep(POLL).await;
             }

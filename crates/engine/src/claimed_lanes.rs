@@ -163,11 +163,11 @@ impl<'a> ClaimedLanes<'a> {
             .max();
         pipeline.status.update(|status| {
             // Since our last session, another process may have owned the stream, and left it in the middle of a resync.
-            status.consistent &= before == Some(status.epoch);
+            status.progress.consistent &= before == Some(status.epoch);
             status.epoch = epoch;
-            if status.phase == PipelinePhase::Passive {
-                status.phase = PipelinePhase::Starting;
-                status.reason = None;
+            if status.progress.phase == PipelinePhase::Passive {
+                status.progress.phase = PipelinePhase::Starting;
+                status.progress.reason = None;
             }
         });
         let limits = pipeline.sink.limits();
@@ -205,7 +205,7 @@ impl<'a> ClaimedLanes<'a> {
                 Arc::clone(&pipeline.clock),
                 periods.guard,
             ),
-            changes_before: pipeline.status.get().changes,
+            changes_before: pipeline.status.get().progress.changes,
             next_tick: pipeline.clock.now(),
             newest: (0, pipeline.clock.now()),
             head: None,
@@ -413,19 +413,19 @@ impl<'a> ClaimedLanes<'a> {
             status.drained = drained;
             status.counts_silence = drained || !may_arrive;
             status.set_silence(silence, feed);
-            status.changes = changes;
-            status.complete =
+            status.progress.changes = changes;
+            status.progress.complete =
                 complete.map(|complete| complete - status.delay.as_micros() as UnixMicros);
-            status.problem = pipeline.source.problem().or(throttling);
+            status.progress.problem = pipeline.source.problem().or(throttling);
             status.feed = feed;
-            status.lag_changes = routed.covers(&status.head).then_some(open);
-            status.frontier = checkpoint;
+            status.progress.lag_changes = routed.covers(&status.head).then_some(open);
+            status.progress.frontier = checkpoint;
             let lag = status
                 .stale_tables
                 .values()
                 .map(|table| now.saturating_sub(table.since))
                 .fold(lag, Ord::max);
-            status.lag = (!status.head.is_empty()).then_some(lag + status.delay);
+            status.progress.lag = (!status.head.is_empty()).then_some(lag + status.delay);
             status.clone()
         });
         pipeline_gauges::status(&self.gauges, &status);
@@ -452,7 +452,7 @@ impl<'a> ClaimedLanes<'a> {
         self.unreached_head = Some(head.clone());
         self.pipeline.status.update(|status| {
             status.head = head;
-            status.heads += 1;
+            status.progress.heads += 1;
         });
         self.publish(self.pipeline.clock.now());
         Ok(())
@@ -481,9 +481,10 @@ impl<'a> ClaimedLanes<'a> {
 
     pub(crate) fn set_phase(&self, phase: PipelinePhase, reason: StatusReason) {
         self.pipeline.status.update(|status| {
-            status.phase = phase;
-            status.consistent &= !matches!(phase, PipelinePhase::Snapshot | PipelinePhase::Gap);
-            status.reason = Some(reason);
+            status.progress.phase = phase;
+            status.progress.consistent &=
+                !matches!(phase, PipelinePhase::Snapshot | PipelinePhase::Gap);
+            status.progress.reason = Some(reason);
         });
     }
 

@@ -65,22 +65,63 @@ pub struct ScanProgress {
     pub bytes: u64,
 }
 
+/// How far a pipeline is. Unlike the rest of [`EngineStatus`], this also describes a pipeline that has no engine.
+#[derive(Clone, Debug, Default)]
+pub struct PipelineProgress {
+    /// What the pipeline is doing.
+    pub phase: PipelinePhase,
+    /// Why the pipeline is not ready, or what it waits for.
+    pub reason: Option<StatusReason>,
+    /// A problem of the source's stream that a person must solve, in one sentence.
+    pub problem: Option<String>,
+    /// Whether the sink equals a state that the source had, with nothing missing, except for
+    /// [`EngineStatus::stale_tables`].
+    pub consistent: bool,
+    /// The time up to which the sink has every change of the source. `None` until the frontier has reached a head.
+    pub complete: Option<UnixMicros>,
+    /// The frontier: the checkpoint that every lane has passed.
+    pub frontier: Checkpoint,
+    /// The replication lag: the age of the oldest source head that the lanes have not reached. Zero if the lanes have
+    /// reached every head; `None` until the source reports a head.
+    pub lag: Option<Duration>,
+    /// Number of changes that were read and are not yet durable in the sink. `None` if the tail has not reached the
+    /// newest head, so that the number of missing changes is unknown.
+    pub lag_changes: Option<u64>,
+    /// Number of heads that the source has reported since the start. To get a `lag` that includes everything written up
+    /// to now, wait until this number has grown by two. One is not enough, because the next head may have been
+    /// requested before now.
+    pub heads: u64,
+    /// The current walk over a store, or the last one.
+    pub walk: ScanProgress,
+    /// Number of changes committed since the start.
+    pub changes: u64,
+    /// Number of changes since the start that were left out because the sink cannot hold their items.
+    pub left_out: u64,
+}
+
+impl PipelineProgress {
+    /// Returns the progress of a pipeline that does not run yet, with the counters of this one.
+    #[must_use]
+    pub fn only_counters(&self) -> Self {
+        Self {
+            changes: self.changes,
+            left_out: self.left_out,
+            ..Self::default()
+        }
+    }
+}
+
 /// A snapshot of a pipeline's status.
 #[derive(Clone, Debug, Default)]
 pub struct EngineStatus {
     /// Pipeline name.
     pub name: String,
-    /// What the pipeline is doing.
-    pub phase: PipelinePhase,
-    /// Whether the sink equals a state that the source had, with nothing missing, except for `stale_tables`.
-    pub consistent: bool,
+    /// How far the pipeline is.
+    pub progress: PipelineProgress,
     /// The tables that lack changes which the others have, by name. They count for `lag`, but not for `complete`.
     pub stale_tables: BTreeMap<String, StaleTable>,
     /// Whether the sink has been consistent at least once since the start.
     pub is_settled: bool,
-    /// The replication lag: the age of the oldest source head that the lanes have not reached. Zero if the lanes have
-    /// reached every head; `None` until the source reports a head.
-    pub lag: Option<Duration>,
     /// How far the source lags behind the original store, if the source is itself a copy, such as a topic. `lag` and
     /// `complete` include this delay.
     pub delay: Duration,
@@ -92,23 +133,10 @@ pub struct EngineStatus {
     pub last_write: Option<UnixMicros>,
     /// Since when the source's stream has been open, and has brought no change at all.
     pub quiet_since: Option<UnixMicros>,
-    /// The time up to which the sink has every change of the source. `None` until the frontier has reached a head.
-    pub complete: Option<UnixMicros>,
-    /// Number of changes that were read and are not yet durable in the sink. `None` if the tail has not reached the
-    /// newest head, so that the number of missing changes is unknown.
-    pub lag_changes: Option<u64>,
-    /// The frontier: the checkpoint that every lane has passed.
-    pub frontier: Checkpoint,
     /// The source's newest checkpoint.
     pub head: Checkpoint,
-    /// Number of heads that the source has reported since the start. To get a `lag` that includes everything written up
-    /// to now, wait until this number has grown by two. One is not enough, because the next head may have been
-    /// requested before now.
-    pub heads: u64,
     /// Epoch of the current claim; 0 if this process has claimed nothing.
     pub epoch: u64,
-    /// The current walk over a store, or the last one.
-    pub walk: ScanProgress,
     /// For how long the source has not answered. Zero while it answers or sends changes.
     pub silence: Duration,
     /// For how long the sink has confirmed no request. Zero until that exceeds `PeerTimeouts::silence`.
@@ -118,20 +146,12 @@ pub struct EngineStatus {
     pub counts_silence: bool,
     /// Whether the source has sent nothing for some seconds, and all received changes are durable in the sink.
     pub drained: bool,
-    /// Number of changes committed since the start.
-    pub changes: u64,
     /// Number of gaps since the start.
     pub gaps: u64,
     /// Number of rows that were missing, different or extra, and were repaired since the start.
     pub repaired: u64,
-    /// Number of changes since the start that were left out because the sink cannot hold their items.
-    pub left_out: u64,
-    /// Why the pipeline is not ready, or what it waits for.
-    pub reason: Option<StatusReason>,
     /// The sink's reason for refusing the last commit, in one sentence. Cleared when the sink accepts a commit.
     pub refusal: Option<String>,
-    /// A problem of the source's stream that a person must solve, in one sentence.
-    pub problem: Option<String>,
     /// What the last new connection to the source has shown.
     pub source_login: LoginProbeStatus,
     /// The same for the destination.
@@ -193,7 +213,7 @@ impl EngineStatus {
     pub fn pending_hold(&self) -> Option<&BrakeHold> {
         self.hold
             .as_ref()
-            .filter(|_| self.phase == PipelinePhase::Held)
+            .filter(|_| self.progress.phase == PipelinePhase::Held)
     }
 
     /// Returns whether the sink certainly equals a state that the source had, with nothing missing. While the source
@@ -217,7 +237,8 @@ impl EngineStatus {
 
     /// Returns `complete`, if it is certain and holds for all tables.
     pub fn complete_in_all(&self) -> Option<UnixMicros> {
-        self.complete
+        self.progress
+            .complete
             .filter(|_| !self.is_unconfirmed() && self.stale_tables.is_empty())
     }
 
@@ -230,7 +251,9 @@ impl EngineStatus {
 
     /// Returns the same for the time at which the source last answered, and without `stale_tables`.
     pub fn is_consistent_as_last_seen(&self) -> bool {
-        self.consistent && self.difference.is_none() && (self.is_compared || !self.is_unconfirmed())
+        self.progress.consistent
+            && self.difference.is_none()
+            && (self.is_compared || !self.is_unconfirmed())
     }
 
     /// Returns whether old changes may still wait in the source's stream, although the source has reported its end.
@@ -263,9 +286,9 @@ impl EngineStatus {
             .feed
             .filter(|feed| feed.way == CaptureMethod::Compare)
             .map_or(Duration::ZERO, PollingCaptureProfile::delay);
-        let has_all =
-            self.lag.is_some_and(|lag| lag <= usual) || (!self.silence.is_zero() && self.drained);
-        self.phase = if settled && has_all && self.stale_tables.is_empty() {
+        let has_all = self.progress.lag.is_some_and(|lag| lag <= usual)
+            || (!self.silence.is_zero() && self.drained);
+        self.progress.phase = if settled && has_all && self.stale_tables.is_empty() {
             PipelinePhase::Following
         } else {
             PipelinePhase::CatchingUp
@@ -335,7 +358,7 @@ impl EngineStatusHandle {
     /// `before`, the status at its beginning.
     pub fn note_equal(&self, before: &EngineStatus) {
         let mut status = self.lock();
-        status.is_compared = status.changes == before.changes;
+        status.is_compared = status.progress.changes == before.progress.changes;
     }
 
     /// Notes how far the source lags behind the store of which it is a copy.
@@ -366,19 +389,11 @@ impl EngineStatusHandle {
     pub fn reset(&self) {
         self.forget_lag();
         self.update(|status| {
-            let EngineStatus {
-                changes,
-                gaps,
-                repaired,
-                left_out,
-                ..
-            } = *status;
             *status = EngineStatus {
                 name: status.name.clone(),
-                changes,
-                gaps,
-                repaired,
-                left_out,
+                progress: status.progress.only_counters(),
+                gaps: status.gaps,
+                repaired: status.repaired,
                 ..EngineStatus::default()
             };
         });

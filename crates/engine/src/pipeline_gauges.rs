@@ -109,7 +109,7 @@ impl LaneCommitReporter {
             // Of the items with an empty value, log only the first, because a cluster may have many.
             let is_logged = *count == 0 || (*why != UnstorableReason::Empty && should_log(*count));
             *count = count.saturating_add(1);
-            self.status.update(|status| status.left_out += 1);
+            self.status.update(|status| status.progress.left_out += 1);
             telemetry::unstorable(&self.pipeline, label, (item, what), is_logged);
         }
     }
@@ -359,11 +359,14 @@ pub fn status(gauges: &PipelineGauges, status: &EngineStatus) {
     } else {
         0.0
     });
-    gauges
-        .lag_seconds
-        .set(status.lag.map_or(f64::NAN, |lag| lag.as_secs_f64()));
+    gauges.lag_seconds.set(
+        status
+            .progress
+            .lag
+            .map_or(f64::NAN, |lag| lag.as_secs_f64()),
+    );
     gauges.epoch.set(status.epoch as f64);
-    gauges.rows.set(status.walk.rows as f64);
+    gauges.rows.set(status.progress.walk.rows as f64);
 }
 
 /// The gauges of one pipeline.

@@ -37,11 +37,11 @@ impl EnginePipeline {
             result => result,
         };
         let status = self.status.update(|status| {
-            status.phase = PipelinePhase::Stopped;
-            status.consistent = false;
+            status.progress.phase = PipelinePhase::Stopped;
+            status.progress.consistent = false;
             // Clear the lag: it grows from here on, but no code updates it any more.
-            status.lag = None;
-            status.reason = result
+            status.progress.lag = None;
+            status.progress.reason = result
                 .as_ref()
                 .err()
                 .map(|error| StatusReason::Failed(error.to_string()));
@@ -124,12 +124,12 @@ impl EnginePipeline {
             let feed = self.source.feed();
             let status = self.status.update(|status| {
                 status.set_silence(silence, feed);
-                status.lag = status.lag.map(|lag| lag.max(silence));
+                status.progress.lag = status.progress.lag.map(|lag| lag.max(silence));
                 if matches!(
-                    status.phase,
+                    status.progress.phase,
                     PipelinePhase::CatchingUp | PipelinePhase::Following
                 ) {
-                    status.set_following(status.consistent);
+                    status.set_following(status.progress.consistent);
                 }
                 status.clone()
             });
@@ -192,7 +192,7 @@ impl EnginePipeline {
             failures = if made_progress { 0 } else { failures + 1 };
             // A pipeline whose frontier has no position of the source has never followed the source.
             let has_worked =
-                self.status.has_worked() || !self.status.get().frontier.tail().is_empty();
+                self.status.has_worked() || !self.status.get().progress.frontier.tail().is_empty();
             let reaction = retry_policy::of_attempt(
                 error.kind(),
                 failures,
@@ -210,8 +210,8 @@ impl EnginePipeline {
             };
             pipeline_gauges::attempt_ended(id, &error, failures, pause);
             self.status.update(|status| {
-                status.consistent &= reaction != ErrorReaction::Resync;
-                status.reason = Some(StatusReason::Failed(error.to_string()));
+                status.progress.consistent &= reaction != ErrorReaction::Resync;
+                status.progress.reason = Some(StatusReason::Failed(error.to_string()));
             });
             self.pause(pause).await?;
         }
@@ -261,13 +261,14 @@ impl EnginePipeline {
                 );
                 self.status.forget_lag();
                 self.status.update(|status| {
-                    status.phase = PipelinePhase::Passive;
-                    status.reason = Some(StatusReason::OwnedBy(owner));
+                    status.progress.phase = PipelinePhase::Passive;
+                    status.progress.reason = Some(StatusReason::OwnedBy(owner));
                 });
             }
             // Publish the copy's checkpoint, because an operator may ask a passive process for it.
             self.status.update(|status| {
-                status.frontier = record.map(|record| record.frontier()).unwrap_or_default()
+                status.progress.frontier =
+                    record.map(|record| record.frontier()).unwrap_or_default()
             });
             self.clock.sleep(self.settings.timing.periods.tick).await;
         }

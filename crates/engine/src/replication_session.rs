@@ -94,8 +94,9 @@ pub(crate) async fn run(
                 hold.damage
             )));
             pipeline.status.update(|status| {
-                (status.phase, status.consistent, status.reason) =
-                    (PipelinePhase::Starting, false, reason)
+                status.progress.phase = PipelinePhase::Starting;
+                status.progress.consistent = false;
+                status.progress.reason = reason;
             });
             pipeline.status.forget_lag();
             *tripped = Some(hold);
@@ -158,7 +159,7 @@ async fn sit_out(claimed: &mut ClaimedLanes<'_>, error: Error, failures: u32) ->
     };
     pipeline
         .status
-        .update(|status| status.reason = Some(StatusReason::Failed(error.to_string())));
+        .update(|status| status.progress.reason = Some(StatusReason::Failed(error.to_string())));
     let is_away = async {
         tokio::select! {
             biased;

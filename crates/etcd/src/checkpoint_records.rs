@@ -173,7 +173,10 @@ impl EtcdLaneRecord {
                 self.create_revision = row.create_revision;
                 self.whole.0 = true;
             }
-            "number" => (self.number, self.whole.1) = (number(&row.value)?, true),
+            "number" => {
+                self.number = number(&row.value)?;
+                self.whole.1 = true;
+            }
             "beat" => {
                 let text = std::str::from_utf8(&row.value).map_err(|_| damaged())?;
                 let (epoch, count) = text.split_once(' ').ok_or_else(damaged)?;

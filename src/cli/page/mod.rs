@@ -124,7 +124,7 @@ fn headline(verdict: &ProtectionVerdict, now: Timestamp) -> Value {
 /// Whether this process runs the pipeline.
 fn is_active(status: &EngineStatus) -> bool {
     !matches!(
-        status.phase,
+        status.progress.phase,
         PipelinePhase::Passive | PipelinePhase::Stopped
     )
 }
@@ -141,7 +141,7 @@ fn section(shown: &StatusPagePipeline<'_>, now: UnixMicros) -> Value {
     } = shown;
     let unready = unready(status, *budget);
     let state = PipelineState::from(status);
-    let walk = &status.walk;
+    let walk = &status.progress.walk;
     let class = match state {
         PipelineState::Passive => "ok",
         PipelineState::SourceSilent | PipelineState::DestinationStalled | PipelineState::Held => {
@@ -218,6 +218,8 @@ fn span(seconds: f64) -> String {
 
 #[cfg(test)]
 mod tests {
+    use driftless_engine::engine_status::PipelineProgress;
+
     use super::*;
     use crate::pipeline::pipeline_status::PipelineStatus;
     use crate::verdict::PipelineSafeguards;
@@ -253,7 +255,7 @@ mod tests {
         let cases: [(Change, [&str; 4]); 7] = [
             (|_| {}, ["Protected", "Yes", RISK, "every change up to"]),
             (
-                |status| status.problem = Some("`<i>`".into()),
+                |status| status.progress.problem = Some("`<i>`".into()),
                 ["Degraded", "Yes", RISK, "<code>driftless check</code>"],
             ),
             (
@@ -270,11 +272,14 @@ mod tests {
                 ["Unprotected", "Not now", "Unknown", "takes no changes"],
             ),
             (
-                |status| (status.phase, status.consistent) = (PipelinePhase::Snapshot, false),
+                |status| {
+                    status.progress.phase = PipelinePhase::Snapshot;
+                    status.progress.consistent = false;
+                },
                 ["Unprotected", "Not now", "Unknown", "is not finished"],
             ),
             (
-                |status| status.phase = PipelinePhase::Gap,
+                |status| status.progress.phase = PipelinePhase::Gap,
                 [
                     "Unprotected",
                     "Not now",
@@ -283,17 +288,23 @@ mod tests {
                 ],
             ),
             (
-                |status| (status.phase, status.consistent) = (PipelinePhase::Passive, false),
+                |status| {
+                    status.progress.phase = PipelinePhase::Passive;
+                    status.progress.consistent = false;
+                },
                 ["Unknown", "Unknown", "Unknown", "Ask the active process"],
             ),
         ];
 
         for (change, [level, answer, risk, more]) in cases {
             let mut status = EngineStatus {
-                phase: PipelinePhase::Following,
-                consistent: true,
-                complete: Some(NOW.as_microsecond() - 1_200_000),
-                lag: Some(Duration::ZERO),
+                progress: PipelineProgress {
+                    phase: PipelinePhase::Following,
+                    consistent: true,
+                    complete: Some(NOW.as_microsecond() - 1_200_000),
+                    lag: Some(Duration::ZERO),
+                    ..PipelineProgress::default()
+                },
                 epoch: 1,
                 ..EngineStatus::default()
             };

@@ -23,7 +23,7 @@ pub(super) fn safeguards(
     now: UnixMicros,
 ) -> Value {
     // All else is about the replica.
-    if status.phase == PipelinePhase::Promoted {
+    if status.progress.phase == PipelinePhase::Promoted {
         return context! { tiles => Vec::from_iter(backup_tile(&overview.pipeline, backup, now)) };
     }
 

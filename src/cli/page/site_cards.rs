@@ -31,7 +31,7 @@ pub(super) fn sites<'p>(
         news,
     };
 
-    let mut both = match status.phase {
+    let mut both = match status.progress.phase {
         // The source is still read, for the history and the backup.
         PipelinePhase::Promoted => [
             card(source, "Primary", ("ok", "auth servers run only here")),
@@ -75,7 +75,7 @@ fn destination_role(pipeline: &AnyPipeline) -> &'static str {
 }
 
 fn source_news(status: &EngineStatus) -> (&'static str, &'static str) {
-    match status.phase {
+    match status.progress.phase {
         PipelinePhase::Passive => ("dim", "another process reads it"),
         _ if is_source_silent(status) => ("bad", "does not answer"),
         _ if !status.stall.is_zero() => ("dim", "unknown while the other side is away"),
@@ -85,7 +85,7 @@ fn source_news(status: &EngineStatus) -> (&'static str, &'static str) {
 }
 
 fn destination_news(status: &EngineStatus) -> (&'static str, &'static str) {
-    match status.phase {
+    match status.progress.phase {
         PipelinePhase::Passive => ("dim", "another process writes it"),
         _ if !status.stall.is_zero() => ("bad", "takes no changes"),
         PipelinePhase::Held => ("warn", "gets no changes until you decide"),

@@ -55,7 +55,10 @@ pub(crate) struct StatusPageHistory {
 /// Returns how many seconds of changes would be lost if the source failed now. Returns `None` if the copy is
 /// incomplete, or if its age is not known yet.
 fn risk(status: &EngineStatus, safeguards: &PipelineSafeguards, now: UnixMicros) -> Option<f64> {
-    let complete = status.complete.filter(|_| has_been_consistent(status));
+    let complete = status
+        .progress
+        .complete
+        .filter(|_| has_been_consistent(status));
     // A recovery takes the state before the damage.
     let before_damage = status
         .pending_hold()
@@ -73,29 +76,32 @@ impl StatusPageHistory {
         now: UnixMicros,
     ) {
         if self.since.0 == 0 {
-            self.open_sample = (now, status.changes, f64::NAN);
+            self.open_sample = (now, status.progress.changes, f64::NAN);
         }
         for what in events(&self.last, &status) {
             self.events.push_front(StatusPageEvent { at: now, what });
             self.events.truncate(EVENTS);
         }
-        if status.phase != PipelinePhase::Held {
+        if status.progress.phase != PipelinePhase::Held {
             self.holds.extend(hold_until(&self.last, now));
             self.holds.drain(..self.holds.len().saturating_sub(EVENTS));
         }
-        if self.since.0 == 0 || self.last.phase != status.phase {
-            self.since = (now, status.walk.ranges_done);
+        if self.since.0 == 0 || self.last.progress.phase != status.progress.phase {
+            self.since = (now, status.progress.walk.ranges_done);
         }
         let (begun, changes, most) = &mut self.open_sample;
         *most = most.max(risk(&status, safeguards, now).unwrap_or(f64::NAN));
-        if matches!(status.phase, PipelinePhase::Snapshot | PipelinePhase::Gap) {
+        if matches!(
+            status.progress.phase,
+            PipelinePhase::Snapshot | PipelinePhase::Gap
+        ) {
             // Do not count the rows of a first copy or a resync: they would dwarf the changes in the chart.
-            *changes = status.changes;
+            *changes = status.progress.changes;
         }
         // The clock may be set back.
         if (now - *begun).abs() >= 1_000_000 << self.doublings {
             let seconds = (now - *begun).abs() as f64 / 1e6;
-            let rate = status.changes.saturating_sub(*changes) as f64 / seconds;
+            let rate = status.progress.changes.saturating_sub(*changes) as f64 / seconds;
             self.samples.push_back(ChartSample { risk: *most, rate });
             if self.samples.len() == SAMPLES && self.doublings < MAX_DOUBLINGS {
                 let merged = |[a, b]: &[ChartSample; 2]| ChartSample {
@@ -114,7 +120,7 @@ impl StatusPageHistory {
             } else if self.samples.len() > SAMPLES {
                 self.samples.pop_front();
             }
-            self.open_sample = (now, status.changes, f64::NAN);
+            self.open_sample = (now, status.progress.changes, f64::NAN);
         }
         self.last = status;
     }
@@ -142,12 +148,12 @@ impl StatusPageHistory {
 
     /// Estimates the seconds until the first copy is complete, from its average speed so far.
     pub(crate) fn seconds_left(&self, now: UnixMicros) -> Option<f64> {
-        let walk = &self.last.walk;
+        let walk = &self.last.progress.walk;
         let (since, begun) = self.since;
         let done = walk.ranges_done.saturating_sub(begun);
         let elapsed = Duration::from_micros((now - since).max(0).unsigned_abs());
         let left = left(done, walk.ranges.saturating_sub(begun), elapsed)?;
-        (self.last.phase == PipelinePhase::Snapshot).then_some(left.as_secs_f64())
+        (self.last.progress.phase == PipelinePhase::Snapshot).then_some(left.as_secs_f64())
     }
 }
 
@@ -167,12 +173,16 @@ fn events(before: &EngineStatus, now: &EngineStatus) -> Vec<String> {
     let is_silent = is_source_silent(now);
     let was_silent = is_source_silent(before);
     add_if(
-        before.phase == PipelinePhase::Passive
-            && !matches!(now.phase, PipelinePhase::Passive | PipelinePhase::Stopped),
+        before.progress.phase == PipelinePhase::Passive
+            && !matches!(
+                now.progress.phase,
+                PipelinePhase::Passive | PipelinePhase::Stopped
+            ),
         "This process took the pipeline over.".to_owned(),
     );
     add_if(
-        before.phase != PipelinePhase::Passive && now.phase == PipelinePhase::Passive,
+        before.progress.phase != PipelinePhase::Passive
+            && now.progress.phase == PipelinePhase::Passive,
         "Another process runs the pipeline.".to_owned(),
     );
     let is_first = !has_been_consistent(before);
@@ -185,15 +195,15 @@ fn events(before: &EngineStatus, now: &EngineStatus) -> Vec<String> {
         "The replica lacked changes, so a resync began.".to_owned(),
     );
     add_if(
-        before.phase != PipelinePhase::Held && now.phase == PipelinePhase::Held,
+        before.progress.phase != PipelinePhase::Held && now.progress.phase == PipelinePhase::Held,
         "The brake has tripped.".to_owned(),
     );
     let is_followed = matches!(
-        now.phase,
+        now.progress.phase,
         PipelinePhase::CatchingUp | PipelinePhase::Following
     );
     add_if(
-        before.phase == PipelinePhase::Gap && is_followed,
+        before.progress.phase == PipelinePhase::Gap && is_followed,
         "The resync has ended.".to_owned(),
     );
     let repaired = now.repaired.saturating_sub(before.repaired);
@@ -225,6 +235,8 @@ fn events(before: &EngineStatus, now: &EngineStatus) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
+    use driftless_engine::engine_status::PipelineProgress;
+
     use super::*;
 
     #[test]
@@ -235,10 +247,13 @@ mod tests {
             let complete = Some((second - late) * 1_000_000);
             let changes = second as u64 * 10;
             let status = EngineStatus {
-                phase: PipelinePhase::Following,
-                consistent: true,
-                changes,
-                complete,
+                progress: PipelineProgress {
+                    phase: PipelinePhase::Following,
+                    consistent: true,
+                    changes,
+                    complete,
+                    ..PipelineProgress::default()
+                },
                 ..EngineStatus::default()
             };
             history.note(status, &PipelineSafeguards::default(), second * 1_000_000);
@@ -254,7 +269,10 @@ mod tests {
     fn outage_and_repair_are_events() {
         let mut history = StatusPageHistory::default();
         let fine = EngineStatus {
-            phase: PipelinePhase::Following,
+            progress: PipelineProgress {
+                phase: PipelinePhase::Following,
+                ..PipelineProgress::default()
+            },
             is_settled: true,
             ..EngineStatus::default()
         };
@@ -287,14 +305,17 @@ mod tests {
     fn time_left_follows_from_the_finished_ranges() {
         let mut history = StatusPageHistory::default();
         let mut status = EngineStatus {
-            phase: PipelinePhase::Snapshot,
+            progress: PipelineProgress {
+                phase: PipelinePhase::Snapshot,
+                ..PipelineProgress::default()
+            },
             ..EngineStatus::default()
         };
-        status.walk.ranges = 4;
-        status.walk.ranges_done = 0;
+        status.progress.walk.ranges = 4;
+        status.progress.walk.ranges_done = 0;
         history.note(status.clone(), &PipelineSafeguards::default(), 1_000_000);
         assert_eq!(history.seconds_left(2_000_000), None);
-        status.walk.ranges_done = 2;
+        status.progress.walk.ranges_done = 2;
         history.note(status, &PipelineSafeguards::default(), 11_000_000);
         assert_eq!(history.seconds_left(11_000_000), Some(10.0));
     }

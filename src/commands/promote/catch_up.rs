@@ -47,9 +47,13 @@ impl PromotionCatchUpGoal {
     fn is_reached(&self, status: &EngineStatus) -> bool {
         match self {
             Self::Head(at) => {
-                status.consistent && status.complete >= Some(*at) && status.stale_tables.is_empty()
+                status.progress.consistent
+                    && status.progress.complete >= Some(*at)
+                    && status.stale_tables.is_empty()
             }
-            Self::Journal(end) | Self::Topic(end) => status.frontier.covers_open_partitions(end),
+            Self::Journal(end) | Self::Topic(end) => {
+                status.progress.frontier.covers_open_partitions(end)
+            }
         }
     }
 }
@@ -520,19 +524,19 @@ pub(super) async fn wait_for_goal(
     loop {
         let mut status = shared.get();
         if let PromotionCatchUpGoal::Topic(_) = goal {
-            status.frontier = progress_probe::inspect(route)
+            status.progress.frontier = progress_probe::inspect(route)
                 .await?
                 .map(|record| record.frontier())
                 .unwrap_or_default();
         }
         let is_open = matches!(
-            status.phase,
+            status.progress.phase,
             PipelinePhase::CatchingUp | PipelinePhase::Following
         );
         let timeout = match goal {
             PromotionCatchUpGoal::Journal(_) if is_open && status.drained => JOURNAL_TIMEOUT,
             // Only the source could close the gap.
-            PromotionCatchUpGoal::Journal(_) if status.phase == PipelinePhase::Gap => {
+            PromotionCatchUpGoal::Journal(_) if status.progress.phase == PipelinePhase::Gap => {
                 Duration::ZERO
             }
             _ => limits.progress + status.feed_delay(),
@@ -549,11 +553,16 @@ pub(super) async fn wait_for_goal(
         }
         // Another applier may have been given the partition.
         let may_go_on = matches!(goal, PromotionCatchUpGoal::Topic(_))
-            && !matches!(status.reason, Some(StatusReason::Failed(_)));
-        if status.phase == PipelinePhase::Stopped && !may_go_on {
+            && !matches!(status.progress.reason, Some(StatusReason::Failed(_)));
+        if status.progress.phase == PipelinePhase::Stopped && !may_go_on {
             break;
         }
-        let reached = Some((status.frontier, status.walk.rows, status.changes, is_open));
+        let reached = Some((
+            status.progress.frontier,
+            status.progress.walk.rows,
+            status.progress.changes,
+            is_open,
+        ));
         if reached != last {
             last = reached;
             since = Instant::now();

@@ -57,8 +57,8 @@ pub(crate) async fn promote(
     let mut is_whole = false;
     match (answer, ownership) {
         (Err(error), _) => {
-            (receipt.source, receipt.source_detail) =
-                (SourceHealth::Silent, Some(error.to_string()))
+            receipt.source = SourceHealth::Silent;
+            receipt.source_detail = Some(error.to_string());
         }
         (Ok(()), None) => {}
         (Ok(()), Some(Ok(_))) if !is_used => {}

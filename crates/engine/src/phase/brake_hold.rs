@@ -77,9 +77,9 @@ pub(crate) async fn wait(
         pipeline_gauges::resumed(pipeline.settings.id.as_str());
     }
     Ok(pipeline.status.update(|status| {
-        if status.phase == PipelinePhase::Held {
-            status.phase = PipelinePhase::Starting;
-            status.reason = None;
+        if status.progress.phase == PipelinePhase::Held {
+            status.progress.phase = PipelinePhase::Starting;
+            status.progress.reason = None;
         }
         status
             .hold
@@ -163,10 +163,10 @@ async fn until_accepted(
             .wall()
             .saturating_sub(hold.since.as_microsecond());
         pipeline.status.update(|status| {
-            status.phase = PipelinePhase::Held;
-            status.consistent = false;
-            status.lag = Some(Duration::from_micros(age.max(0).unsigned_abs()));
-            status.problem = pipeline.source.problem();
+            status.progress.phase = PipelinePhase::Held;
+            status.progress.consistent = false;
+            status.progress.lag = Some(Duration::from_micros(age.max(0).unsigned_abs()));
+            status.progress.problem = pipeline.source.problem();
             pipeline_gauges::status(&gauges, status);
         });
         while let Ok(request) = repairs.try_recv() {
@@ -193,14 +193,15 @@ async fn keep_capturing(
 ) -> Result<Infallible> {
     let from = Checkpoint::meet(lanes).tail();
     let mut gap_in = hold.gap_in;
-    pipeline
-        .status
-        .update(|status| (status.lag_changes, status.reason) = (None, None));
+    pipeline.status.update(|status| {
+        status.progress.lag_changes = None;
+        status.progress.reason = None;
+    });
     while gap_in.is_none() {
         let Err(error) = count_changes(pipeline, &from, pool).await;
-        pipeline
-            .status
-            .update(|status| status.reason = Some(StatusReason::Failed(error.to_string())));
+        pipeline.status.update(|status| {
+            status.progress.reason = Some(StatusReason::Failed(error.to_string()))
+        });
         if error.kind() == ErrorKind::PositionLost {
             // Remember it: a source that went back in time soon accepts the position again.
             gap_in = Some(session_plan::generation(lanes));
@@ -228,9 +229,10 @@ async fn count_changes(
     loop {
         let batch = tail.next().await?;
         changes += batch.rows_after(from.get(&batch.partition)).count() as u64;
-        pipeline
-            .status
-            .update(|status| (status.lag_changes, status.reason) = (Some(changes), None));
+        pipeline.status.update(|status| {
+            status.progress.lag_changes = Some(changes);
+            status.progress.reason = None;
+        });
     }
 }
 
@@ -258,7 +260,11 @@ pub(crate) async fn take_census(
     brake.accepted = status.hold.map(Arc::new);
     // A new machine does not know how far the replica has come.
     let snapshot = pipeline.source.repeats_until(&Checkpoint::meet(lanes));
-    brake.complete = status.complete.or(pipeline.settings.complete).max(snapshot);
+    brake.complete = status
+        .progress
+        .complete
+        .or(pipeline.settings.complete)
+        .max(snapshot);
     claimed.dispatcher.brake = Some(brake);
     Ok(())
 }

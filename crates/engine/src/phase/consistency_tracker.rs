@@ -121,7 +121,7 @@ pub(super) fn declare_consistent(
         _ => pipeline_gauges::consistency(claimed.pipeline.settings.id.as_str(), true),
     }
     claimed.pipeline.status.update(|status| {
-        status.consistent = true;
+        status.progress.consistent = true;
         status.is_settled = true;
     });
     claimed.publish(claimed.pipeline.clock.now());
@@ -129,14 +129,14 @@ pub(super) fn declare_consistent(
 
 pub(super) fn publish_state(claimed: &ClaimedLanes<'_>, consistency: &ConsistencyTracker) {
     claimed.pipeline.status.update(|status| {
-        status.reason = None;
+        status.progress.reason = None;
         if let ConsistencyTracker::Walking { generation } = consistency {
             let (phase, reason) = PipelinePhase::of_resync(*generation);
-            status.phase = phase;
-            status.reason = Some(reason);
+            status.progress.phase = phase;
+            status.progress.reason = Some(reason);
         } else {
             // A consistent copy stays consistent while the source does not answer, even if a new session begins.
-            let is_away = status.consistent && !status.silence.is_zero();
+            let is_away = status.progress.consistent && !status.silence.is_zero();
             status.set_following(matches!(consistency, ConsistencyTracker::Done) || is_away);
         }
     });

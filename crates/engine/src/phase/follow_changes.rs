@@ -348,7 +348,8 @@ impl<'p> FollowBackgroundTasks<'p> {
             }
             FollowWakeup::Noted => {}
             FollowWakeup::Refitted(refitted) => {
-                (self.refitting, self.refitted) = (None, Some(refitted?))
+                self.refitted = Some(refitted?);
+                self.refitting = None;
             }
             FollowWakeup::Tables(tables) => {
                 covered_tables::recheck(claimed, tables, &mut self.tables_check_failed)?;

@@ -37,7 +37,7 @@ pub(crate) async fn run(claimed: &mut ClaimedLanes<'_>, generation: u64) -> Resu
     copy(claimed, walk, &store, &mut |_| Ok(())).await?;
     claimed.signals.set_fills_empty_sink(false);
     finish(claimed, walk, &[CheckpointMarker::Loaded.id()]).await?;
-    let walk = claimed.pipeline.status.get().walk;
+    let walk = claimed.pipeline.status.get().progress.walk;
     pipeline_gauges::loaded(claimed.pipeline.settings.id.as_str(), walk.rows, walk.bytes);
     Ok(())
 }
@@ -127,8 +127,8 @@ pub(crate) async fn copy(
     let frontier = claimed.dispatcher.frontier().checkpoint().clone();
     let mut unread = resumed(store.as_ref(), &frontier, walk).await?;
     claimed.pipeline.status.update(|status| {
-        status.walk.ranges = walk.ranges(&frontier).count();
-        status.walk.ranges_done = status.walk.ranges - unread.len();
+        status.progress.walk.ranges = walk.ranges(&frontier).count();
+        status.progress.walk.ranges_done = status.progress.walk.ranges - unread.len();
     });
     unread.reverse();
     let at_once = claimed
@@ -163,9 +163,9 @@ pub(crate) async fn copy(
         };
         let upto = batch.upto().clone();
         claimed.pipeline.status.update(|status| {
-            status.walk.rows += batch.len() as u64;
-            status.walk.bytes += batch.bytes() as u64;
-            status.walk.ranges_done += usize::from(upto == Position::End);
+            status.progress.walk.rows += batch.len() as u64;
+            status.progress.walk.bytes += batch.bytes() as u64;
+            status.progress.walk.ranges_done += usize::from(upto == Position::End);
         });
         failpoint::reach("snapshot-page");
         on_page(&batch)?;

@@ -238,14 +238,14 @@ impl<'a> ResyncComparer<'a> {
         }
         self.pipeline
             .status
-            .update(|status| status.walk.ranges_done += 1);
+            .update(|status| status.progress.walk.ranges_done += 1);
         Ok(())
     }
 
     /// Resets the progress in the status, for a new walk with this number of ranges.
     fn reset_progress(&self, ranges: usize) {
         self.pipeline.status.update(|status| {
-            status.walk = ScanProgress {
+            status.progress.walk = ScanProgress {
                 ranges,
                 ..ScanProgress::default()
             }
@@ -437,8 +437,8 @@ impl<'a> ResyncComparer<'a> {
             .await?;
         failpoint::reach("resync-page");
         self.pipeline.status.update(|status| {
-            status.walk.rows += page.len() as u64;
-            status.walk.bytes += page.bytes() as u64;
+            status.progress.walk.rows += page.len() as u64;
+            status.progress.walk.bytes += page.bytes() as u64;
         });
         Ok(page)
     }

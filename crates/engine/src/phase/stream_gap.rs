@@ -40,9 +40,9 @@ impl ClaimedLanes<'_> {
         }
         self.pipeline.status.update(|status| {
             status.gaps += u64::from(!gap.reported);
-            status.phase = PipelinePhase::Gap;
-            status.consistent = false;
-            status.reason = Some(StatusReason::Gap(gap.why.clone()));
+            status.progress.phase = PipelinePhase::Gap;
+            status.progress.consistent = false;
+            status.progress.reason = Some(StatusReason::Gap(gap.why.clone()));
         });
     }
 }

@@ -12,7 +12,7 @@ fn following() -> (SimRun, SimSafeguards, Pid) {
     let safeguards = run.safeguards.clone().unwrap();
     let pid = run.start("first", false);
     run.until("the replica is consistent", |run| {
-        run.status(pid).unwrap().consistent
+        run.status(pid).unwrap().progress.consistent
     });
     (run, safeguards, pid)
 }

@@ -331,10 +331,10 @@ impl ReplicationOracle {
             .is_whole
             .get_or_insert_with(|| plan() == SessionPlan::Follow)
         {
-            return self
-                .lanes
-                .iter_mut()
-                .for_each(|lane| (lane.settling, lane.consistent) = (None, false));
+            return self.lanes.iter_mut().for_each(|lane| {
+                lane.settling = None;
+                lane.consistent = false;
+            });
         }
         let head = self.world.newest();
         let moves = self.moves;

@@ -370,7 +370,7 @@ impl SimRun {
             self.faults_on.store(false, Ordering::Relaxed);
             self.world.settle();
             self.until("the replica is consistent", |run| {
-                run.status(pid).unwrap().consistent
+                run.status(pid).unwrap().progress.consistent
             });
             self.faults_on.store(true, Ordering::Relaxed);
         }
@@ -393,9 +393,14 @@ impl SimRun {
     pub fn look(&mut self) -> Result<(), String> {
         self.oracle.look()?;
         for process in &mut self.processes {
-            let told = process
-                .status
-                .read(|status| (status.consistent, status.phase, status.gaps, status.epoch));
+            let told = process.status.read(|status| {
+                (
+                    status.progress.consistent,
+                    status.progress.phase,
+                    status.gaps,
+                    status.epoch,
+                )
+            });
             let (consistent, state, gaps, its_epoch) = told;
             if consistent && state == PipelinePhase::Gap {
                 return Err(format!(
@@ -433,7 +438,7 @@ impl SimRun {
             let reasons: Vec<_> = self
                 .processes
                 .iter()
-                .map(|process| process.status.get().reason)
+                .map(|process| process.status.get().progress.reason)
                 .collect();
             return Err(format!(
                 "P6: a gap was reported, but there was none: {reasons:?}"
@@ -911,7 +916,10 @@ impl SimRun {
             let status = process.status.get();
             format!(
                 "{:?}, consistent {}, at {}, {:?}",
-                status.phase, status.consistent, status.frontier, status.reason
+                status.progress.phase,
+                status.progress.consistent,
+                status.progress.frontier,
+                status.progress.reason
             )
         };
         let status: Vec<_> = self.processes.iter().map(status).collect();
@@ -938,8 +946,8 @@ impl SimRun {
             .record(&self.id)
             .and_then(|record| record.lanes.iter().map(|lane| lane.epoch).max());
         let follows = |status: &EngineStatus| {
-            status.consistent
-                && status.phase == PipelinePhase::Following
+            status.progress.consistent
+                && status.progress.phase == PipelinePhase::Following
                 && Some(status.epoch) == epoch
         };
         if !process.status.read(follows) {

@@ -167,7 +167,7 @@ fn staging_owner_keeps_its_lanes_until_it_is_suspended() {
     let waiting = run.start("second", false);
     run.until("the second process is standing by", |run| {
         run.status(waiting)
-            .is_some_and(|status| status.phase == PipelinePhase::Passive)
+            .is_some_and(|status| status.progress.phase == PipelinePhase::Passive)
     });
     run.sink
         .plan(script(&[(FaultPoint::Stage, CallOutcome::Hold)]));
@@ -344,7 +344,8 @@ fn restored_source_causes_a_gap_and_a_resync() {
     let pid = run.start("first", false);
     run.until("the gap is reported", |run| run.report.gaps == 1);
     run.until("the resync has ended", |run| {
-        run.status(pid).is_some_and(|status| status.consistent)
+        run.status(pid)
+            .is_some_and(|status| status.progress.consistent)
     });
     put(&run, "/k/new", "v");
     run.quiet().unwrap();
@@ -399,11 +400,12 @@ fn suspended_owner_is_fenced_when_it_resumes() {
     let second = run.start("second", false);
     let is_passive = |run: &mut SimRun| {
         run.status(second)
-            .is_some_and(|status| status.phase == PipelinePhase::Passive)
+            .is_some_and(|status| status.progress.phase == PipelinePhase::Passive)
     };
     run.until("the second process is standing by", is_passive);
     run.until("the second process has taken over", |run| {
-        run.status(second).is_some_and(|status| status.consistent)
+        run.status(second)
+            .is_some_and(|status| status.progress.consistent)
     });
     put(&run, "/k", "newer");
     run.until_equal();
@@ -428,16 +430,20 @@ fn second_process_is_passive_until_the_first_dies() {
         run.now() > begun + Duration::from_secs(60)
     });
     let passive = run.status(second).unwrap();
-    assert_eq!(passive.phase, PipelinePhase::Passive);
+    assert_eq!(passive.progress.phase, PipelinePhase::Passive);
     assert!(
-        !passive.frontier.tail().is_empty(),
+        !passive.progress.frontier.tail().is_empty(),
         "the status of a passive process must show what the replica holds"
     );
-    assert!(run.status(first).is_some_and(|status| status.consistent));
+    assert!(
+        run.status(first)
+            .is_some_and(|status| status.progress.consistent)
+    );
     run.kill(first);
     let died = run.now();
     run.until("the second process has taken over", |run| {
-        run.status(second).is_some_and(|status| status.consistent)
+        run.status(second)
+            .is_some_and(|status| status.progress.consistent)
     });
     assert!(run.now() < died + Duration::from_secs(15));
     put(&run, "/k", "v");
@@ -452,7 +458,10 @@ fn one_passive_takes_over_and_the_other_keeps_waiting() {
     let first = run.start("first", false);
     run.until_equal();
     let others = [run.start("second", false), run.start("third", false)];
-    let is = |run: &SimRun, pid, state| run.status(pid).is_some_and(|status| status.phase == state);
+    let is = |run: &SimRun, pid, state| {
+        run.status(pid)
+            .is_some_and(|status| status.progress.phase == state)
+    };
     run.until("both processes are standing by", |run| {
         others
             .iter()

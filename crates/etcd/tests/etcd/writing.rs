@@ -152,7 +152,8 @@ async fn commits_use_the_servers_limits_and_never_exceed_them() {
         for layout in [DataLayout::Cluster, DataLayout::Raw] {
             let configured = (bytes != 1_572_864).then_some(bytes);
             let rig = into(server, |options| {
-                (options.layout, options.max_message) = (layout, configured)
+                options.layout = layout;
+                options.max_message = configured;
             });
             let (_, mut writer) = rig.claim(None).await;
             let limits = rig.sink.limits();

@@ -282,9 +282,11 @@ fn happen(
     // The lease is kept alive for twice its duration.
     let kept = ground.lease(unit(5.0).as_secs() as u32);
     ground.put("kept", Some(&kept));
-    ground
-        .last("kept")
-        .for_each(|life| (life.least, life.most, life.kept) = (i128::MAX, i128::MAX, true));
+    ground.last("kept").for_each(|life| {
+        life.least = i128::MAX;
+        life.most = i128::MAX;
+        life.kept = true;
+    });
     let server = ground.source.server;
     let mut keeper = server
         .ctl_command(&["lease", "keep-alive", &kept.0])
@@ -321,9 +323,10 @@ fn happen(
     keeper.kill().unwrap();
     keeper.wait().unwrap();
     let most = now_us() + i128::try_from(unit(5.0).as_micros()).unwrap();
-    ground
-        .last("kept")
-        .for_each(|life| (life.least, life.most) = (least, most));
+    ground.last("kept").for_each(|life| {
+        life.least = least;
+        life.most = most;
+    });
     let all = format!("{}/leased/", ground.source.prefix);
     let leased = || server.dump(&all).iter().any(|row| row.lease != 0);
     until("every lease has ended at the source", || !leased());
