@@ -109,7 +109,7 @@ class Undo(Sandbox):
 
         said = r"driftless (show .*?) \| tctl create -f.*lost 14 of \d+ roles"
         advice = until("the hold offers the undo", lambda: re.search(said, self.driftless("status").output(), re.S), run)
-        self.home.shell(f"{shell(driftless())} {advice[1]} -c clone.yaml | tctl create -f").output()
+        self.home.shell(f"{shell(driftless())} {advice[1]} | tctl create -f").output()
         until("all is back", lambda: [self.spec("roles"), self.home.tctl("bots", "ls").count("bot-ci")] == before)
         self.assertEqual(log_in(one_time_code(secret, 9)), 403)
         self.assertEqual(log_in(one_time_code(secret, 1)), 200)
