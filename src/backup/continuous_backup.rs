@@ -13,7 +13,8 @@ use driftless_core::model::commit_time;
 use driftless_core::source::BoxedFuture;
 use driftless_core::telemetry::{names, timestamp_seconds};
 use driftless_core::timing_settings::{TimingSettings, wall_clock};
-use driftless_engine::engine_status::PipelinePhase;
+use driftless_engine::engine_status::{EngineStatus, PipelinePhase};
+use driftless_engine::session_plan;
 use driftless_journal::JournalReader;
 use driftless_journal::relay::{JournalRelay, blocking};
 use driftless_lifecycle::ConfiguredSite;
@@ -196,8 +197,13 @@ impl ContinuousBackup {
         })
     }
 
-    /// Judges the journal's new changes, unless the brake is off. Those up to `passed` are accepted.
-    fn judge(&self, passed: Option<Timestamp>) -> BoxedFuture<'static, Option<DamageCheckResult>> {
+    /// Judges the journal's new changes, unless the brake is off. Those up to `passed` were judged before, and an
+    /// operator has agreed to those up to `accepted`.
+    fn judge(
+        &self,
+        passed: Option<Timestamp>,
+        accepted: Option<Timestamp>,
+    ) -> BoxedFuture<'static, Option<DamageCheckResult>> {
         let Some((threshold, (disk, keys))) = threshold(&self.pipeline).zip(self.relay.journal())
         else {
             return Box::pin(async { Ok(None) });
@@ -208,8 +214,10 @@ impl ContinuousBackup {
         Box::pin(blocking("read the journal", move || {
             let mut kept = kept.lock();
             let settled = JournalReader::settled(&*disk);
-            let judge = kept.take().map_or_else(
-                || JournalDamageScanner::open(disk, keys, rules?, passed),
+            // It may have read on since the acceptance, and added the accepted deletions to later ones.
+            let current = kept.take().filter(|judge| judge.knows_of(accepted));
+            let judge = current.map_or_else(
+                || JournalDamageScanner::open(disk, keys, rules?, passed, accepted),
                 Ok,
             )?;
             let judge = kept.insert(judge);
@@ -295,7 +303,8 @@ impl ContinuousBackup {
             .as_ref()
             .and(self.local.complete())
             .and_then(commit_time);
-        let judgement = self.judge(resumed.max(applied_earlier)).await?;
+        let accepted = resumed.max(self.last_consent(replica.as_ref()));
+        let judgement = self.judge(resumed.max(applied_earlier), accepted).await?;
         let complete = complete.filter(|_| {
             judgement
                 .as_ref()
@@ -327,7 +336,7 @@ impl ContinuousBackup {
 
             // A replica reports its own hold.
             let is_own = brake.is_in_replica || !matches!(witness, DamageReportSource::Replica(_));
-            held = brake.hold.as_ref().filter(|_| is_own).map(hold_notice);
+            held = brake.hold.clone().filter(|_| is_own);
         };
 
         let round = ShippingRoundInput {
@@ -340,8 +349,19 @@ impl ContinuousBackup {
             files: &files,
         };
         let shipped = self.shipper.ship(round, decide).await;
-        problems.extend(held);
+        problems.extend(held.as_ref().map(hold_notice));
+        self.status.report(|reports| {
+            if let Some(backup) = &mut reports.backup {
+                backup.damage = held.map(|hold| hold.cause().to_string());
+            }
+        });
         shipped
+    }
+
+    /// Returns when the `replica` last caught up with accepted changes. One that is starting does not know yet.
+    fn last_consent(&self, replica: Option<&EngineStatus>) -> Option<Timestamp> {
+        let given = session_plan::last_consent(&replica?.progress.frontier);
+        Some(given.or_else(|| self.local.progress().consent)?.at)
     }
 
     /// Lets the members follow the state into its backup, or into a branch of that.

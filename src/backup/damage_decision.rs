@@ -39,6 +39,7 @@ impl ReplicaBrakeState {
             .is_some_and(|hold| hold.accepted.is_none());
         Self {
             consent: OperatorAcceptedDamage {
+                resumed: None,
                 given: session_plan::last_consent(&replica.progress.frontier),
                 applied: replica
                     .progress
@@ -166,6 +167,7 @@ mod tests {
             };
             let replica = DamageReportSource::Replica(ReplicaBrakeState {
                 consent: OperatorAcceptedDamage {
+                    resumed: None,
                     given: given.map(|(second, roles)| census(second, roles)),
                     applied: Some(at(if is_held { now - 3 } else { now })),
                 },

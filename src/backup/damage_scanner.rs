@@ -39,9 +39,11 @@ pub(super) struct DamageReport {
     newest: Option<StoreItemCounts>,
 }
 
-/// What an operator has accepted for a replica.
+/// What an operator has accepted.
 #[derive(Default)]
 pub(crate) struct OperatorAcceptedDamage {
+    /// The end of the last damage that was accepted for a primary without a replica.
+    pub resumed: Option<Timestamp>,
     /// What the replica had when it last caught up with accepted changes.
     pub given: Option<StoreItemCounts>,
     /// Up to when its brake has let the changes pass. That alone is no consent: a first copy passes no brake, and a
@@ -52,6 +54,11 @@ pub(crate) struct OperatorAcceptedDamage {
 impl OperatorAcceptedDamage {
     pub(crate) fn given_at(&self) -> Option<Timestamp> {
         self.given.as_ref().map(|given| given.at)
+    }
+
+    /// Returns up to when all changes are accepted.
+    pub(crate) fn until(&self) -> Option<Timestamp> {
+        self.resumed.max(self.given_at())
     }
 }
 
@@ -278,12 +285,14 @@ pub(super) struct JournalDamageScanner {
 }
 
 impl JournalDamageScanner {
-    /// Begins early enough to find every disaster that went on after the time `passed`.
+    /// Begins early enough to find every disaster that went on after the time `passed`. It may have begun before that,
+    /// but not among the changes up to `accepted`, to which an operator has agreed.
     pub(super) fn open(
         disk: Arc<dyn JournalDisk>,
         keys: JournalKeyring,
         rules: DamageBrakeRules,
         passed: Option<Timestamp>,
+        accepted: Option<Timestamp>,
     ) -> Result<Self> {
         let mut earlier = snapshots(&disk, &keys).unwrap_or_default();
         earlier.retain(|snapshot| {
@@ -297,7 +306,8 @@ impl JournalDamageScanner {
             _ => JournalReader::at_beginning(Arc::clone(&disk), keys.clone())?,
         };
 
-        let empty = armed_brake(&rules);
+        let mut empty = armed_brake(&rules);
+        empty.accepted_until = accepted.map(Timestamp::as_microsecond);
         Ok(Self {
             disk,
             keys,
@@ -335,6 +345,11 @@ impl JournalDamageScanner {
             self.begin_resync();
         }
         Ok(())
+    }
+
+    /// Whether it was opened with the knowledge that the changes up to this time are `accepted`.
+    pub(super) fn knows_of(&self, accepted: Option<Timestamp>) -> bool {
+        accepted.map(Timestamp::as_microsecond) <= self.empty.accepted_until
     }
 
     /// Returns the first frame that is not judged.
@@ -475,10 +490,10 @@ pub(crate) async fn disasters(
     passed: Option<Timestamp>,
     consent: OperatorAcceptedDamage,
 ) -> Result<Vec<BrakeHold>> {
-    let passed = passed.max(consent.given_at());
+    let passed = passed.max(consent.until());
     blocking("read the history", move || {
         let through = JournalReader::settled(&*disk);
-        let mut judge = JournalDamageScanner::open(disk, keys, rules, passed)?;
+        let mut judge = JournalDamageScanner::open(disk, keys, rules, passed, consent.until())?;
         let read = judge.read(through);
 
         let mut found = judge.verdict.trips.clone();
@@ -534,6 +549,7 @@ pub(super) mod tests {
         };
         let hold = dated(vec![purge.clone()], Some(at(20)), at(50)).unwrap();
         let consent = OperatorAcceptedDamage {
+            resumed: None,
             given: Some(census(30, 100)),
             applied: Some(at(60)),
         };

@@ -89,7 +89,10 @@ pub(crate) async fn pending(
         log.clone(),
         damage_scanner::rules_of(pipeline, threshold)?,
         accepted,
-        damage_scanner::OperatorAcceptedDamage::default(),
+        damage_scanner::OperatorAcceptedDamage {
+            resumed: accepted,
+            ..Default::default()
+        },
     )
     .await
 }

@@ -43,7 +43,7 @@ use crate::pipeline_ownership::{self, PipelineOwnership};
 use crate::pitr::journal_inspection::HistoryBound;
 use crate::pitr::restore::{RestoreWriteOptions, restore};
 use crate::pitr::time_resolver::{
-    BackupHistory, JournalHistory, RecoveryTimeOrigin, offer_backup, refuse_outrun,
+    BackupHistory, JournalHistory, RecoveryTimeOrigin, is_outrun, offer_backup, refuse_outrun,
 };
 use crate::recovery::cluster_sites::ClusterSites;
 use crate::recovery::execute::release;
@@ -133,6 +133,7 @@ impl RestoreSource {
         let progress = local.progress();
         let accepted = progress.complete.and_then(commit_time).max(state.resumed);
         let consent = OperatorAcceptedDamage {
+            resumed: state.resumed,
             given: progress.consent,
             applied: accepted,
         };
@@ -179,15 +180,40 @@ impl RestoreSource {
             );
         }
 
+        Ok(self.newest_journal(config).await?.encoded())
+    }
+
+    async fn newest_journal(&self, config: &Config) -> Result<Self> {
         let written = config.sources().find(|one| one.name == self.reader.name);
-        Ok(Self::journal(
-            config,
-            written.as_ref().unwrap_or(&self.reader),
-            self.chosen,
-            None,
-        )
-        .await?
-        .encoded())
+        let written = written.as_ref().unwrap_or(&self.reader);
+        Self::journal(config, written, self.chosen, None).await
+    }
+
+    /// Fails if another machine has captured later changes, and the restore of the state `at` depends on them.
+    pub(crate) async fn refuse_outrun(
+        &self,
+        config: &Config,
+        at: &HistoryBound,
+        choices: RewindChoices,
+    ) -> Result<()> {
+        if self.backup.is_some() || self.chosen.is_some() {
+            return Ok(());
+        }
+        if self.is_end(at) {
+            return Box::pin(refuse_outrun(config, &self.reader, &self.log)).await;
+        }
+
+        if choices.exact {
+            return Ok(());
+        }
+
+        let newest = self.newest_journal(config).await.map_err(offer_exact)?;
+        if Box::pin(is_outrun(config, &newest.reader, &newest.log)).await? {
+            let error = Error::config("this journal has ended, and another machine has gone on")
+                .during(format!("restore {}", self.reader.name));
+            return Err(offer_exact(offer_backup(error, &self.reader)));
+        }
+        Ok(())
     }
 
     /// Reviews the state `at` for a destination that has no later one.
@@ -519,13 +545,11 @@ impl<'c> SiteRestore<'c> {
         };
         match (&source.backup, &view) {
             (None, Some(view)) => {
-                self.refuse_stale_journal(view, source, at, restored.later)
+                self.refuse_stale_journal(view, source, at, restored.later, consent.choices)
                     .await?
             }
-            (None, None) if source.is_end(at) => {
-                Box::pin(refuse_outrun(config, &source.reader, &source.log)).await?
-            }
-            _ => {}
+            (None, None) => source.refuse_outrun(config, at, consent.choices).await?,
+            (Some(_), _) => {}
         }
 
         let scratch = scratch_route(config, &fill)?;
@@ -788,54 +812,51 @@ impl<'c> SiteRestore<'c> {
         Ok(())
     }
 
-    /// Fails if the end of this machine's journal is not the cluster's last good state.
+    /// Fails if this machine's journal lacks the cluster's last good state, or what an earlier state keeps from later.
     async fn refuse_stale_journal(
         &self,
         view: &ClusterView,
         source: &RestoreSource,
         at: &HistoryBound,
         has_later: bool,
+        choices: RewindChoices,
     ) -> Result<()> {
-        let refusal = |why: String| Err(offer_backup(self.refusal(why), &source.reader));
+        let refusal = |why: String| offer_backup(self.refusal(why), &source.reader);
 
         let timeline = view.topology.timeline();
+        let is_current = source.timeline() == timeline.id();
+        if !is_current && source.chosen.is_some() {
+            return Ok(());
+        }
 
-        if source.timeline() != timeline.id() {
-            let is_wanted = |fork: &TimelineFork| at.time().is_none_or(|at| at >= fork.began);
-            if source.chosen.is_some() || !timeline.fork().is_some_and(is_wanted) {
-                return Ok(());
-            }
-
+        let is_wanted = |fork: &TimelineFork| at.time().is_none_or(|at| at >= fork.began);
+        if !is_current && timeline.fork().is_some_and(is_wanted) {
             let capturer = view.capturer().await;
-            return refusal(format!(
+            return Err(refusal(format!(
                 "this machine has no journal of timeline {}; restore on {}",
                 timeline.number(),
                 capturer
                     .as_ref()
                     .map_or("the one that ran driftless since", OwnerId::host)
-            ));
+            )));
         }
-        // The resolver has proven a time.
-        if has_later || at.time().is_some() {
+
+        // The resolver has proven an earlier state itself.
+        let is_earlier = has_later || at.time().is_some();
+        if is_earlier && choices.exact {
             return Ok(());
         }
 
-        if let Some(capturer) = view.other_capturer().await {
-            return refusal(format!(
-                "this journal has ended, and another machine has gone on; restore on {}",
-                capturer.host()
-            ));
+        if let Some(successor) = self.successor(view, source).await {
+            let error = refusal(format!("this journal has ended, and {successor}"));
+            return Err(if is_earlier {
+                offer_exact(error)
+            } else {
+                error
+            });
         }
-
-        // A lost site names no capturer.
-        if let Some(complete) = view.current_backup().and_then(|entry| entry.complete)
-            && Some(complete.as_microsecond())
-                > source_readers::observed(self.config, &source.reader).complete
-        {
-            return refusal(format!(
-                "this journal has ended, and the backup goes on until {complete:.0}; \
-                 restore on the machine that wrote it"
-            ));
+        if is_earlier || !is_current {
+            return Ok(());
         }
 
         let backup = view
@@ -851,6 +872,31 @@ impl<'c> SiteRestore<'c> {
             return Err(offer_backup(error, &source.reader));
         }
         Ok(())
+    }
+
+    /// Says who has later changes than this machine's journals, and what to do, if anybody has.
+    async fn successor(&self, view: &ClusterView, source: &RestoreSource) -> Option<String> {
+        if let Some(capturer) = view.other_capturer().await {
+            let host = capturer.host();
+            return Some(format!("another machine has gone on; restore on {host}"));
+        }
+
+        // Nobody has captured the timeline of this primary, and the review reads the primary itself.
+        let timeline = view.topology.timeline().id();
+        let is_primary = matches!(view.topology.role(self.to), Some(SiteRole::Primary { .. }));
+        if is_primary && source.timeline() != timeline {
+            return None;
+        }
+
+        // A lost site names no capturer.
+        let complete = view.current_backup()?.complete?;
+        let newest = source.newest_journal(self.config).await.ok();
+        let observed = newest
+            .filter(|newest| newest.timeline() == timeline)
+            .and_then(|newest| source_readers::observed(self.config, &newest.reader).complete);
+        (Some(complete.as_microsecond()) > observed).then(|| {
+            format!("the backup goes on until {complete:.0}; restore on the machine that wrote it")
+        })
     }
 
     /// Makes the site equal to the scratch backend. Returns false if told to stop first.
@@ -901,6 +947,11 @@ impl<'c> SiteRestore<'c> {
     fn refusal(&self, why: String) -> Error {
         Error::config(why).during(format!("restore {}", self.pipeline.name))
     }
+}
+
+/// Adds the way on to an `error` about a journal that has the wanted state, but not all that followed it.
+fn offer_exact(error: Error) -> Error {
+    error.with_remedy("To do without later locks and keys, add", "--exact")
 }
 
 /// Whether this machine has replicated from or to `site`, or the site itself has a record.

@@ -323,7 +323,7 @@ impl DaemonController {
         let mut statuses = Vec::new();
         for (name, mut sides, lag_budget, assignment) in resting {
             let status = fresh_status(&name);
-            show(&assignment.duty, &status);
+            show(assignment, &status);
             if assignment.direction.source == ConfiguredSite::Dst {
                 sides.reverse();
             }
@@ -653,13 +653,16 @@ fn has_stopped(status: &LiveStatus) -> bool {
 }
 
 /// Sets the status of a pipeline that does not replicate in this term.
-fn show(duty: &ControllerDuty, status: &LiveStatus) {
-    match duty {
+fn show(assignment: &ClusterAssignment, status: &LiveStatus) {
+    match &assignment.duty {
         ControllerDuty::Replicate => {}
-        ControllerDuty::Protect(why) => status.update_progress(|progress| {
-            progress.phase = PipelinePhase::Promoted;
-            progress.problem = Some(why.clone());
-        }),
+        ControllerDuty::Protect(why) => {
+            status.report(|reports| reports.lone_primary = Some(assignment.direction.source));
+            status.update_progress(|progress| {
+                progress.phase = PipelinePhase::Promoted;
+                progress.problem = Some(why.clone());
+            });
+        }
         ControllerDuty::Wait(why) => {
             status.show(
                 PipelinePhase::Stopped,

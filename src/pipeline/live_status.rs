@@ -7,6 +7,7 @@ use driftless_engine::engine_status::{
     EngineStatus, EngineStatusHandle, PipelinePhase, PipelineProgress,
 };
 use driftless_engine::status_reason::StatusReason;
+use driftless_lifecycle::ConfiguredSite;
 use parking_lot::Mutex;
 
 use super::pipeline_status::PipelineStatus;
@@ -28,6 +29,8 @@ pub(crate) struct MonitorReports {
     pub backup: Option<BackupStatus>,
     /// Set if the pipeline copies objects.
     pub objects: Option<ObjectReplicaStatus>,
+    /// Set while this site is the primary, and has no replica.
+    pub lone_primary: Option<ConfiguredSite>,
     /// How the schemas of both sides differ in a way that a person must correct.
     pub schema_problem: Option<String>,
 }
@@ -59,6 +62,9 @@ pub struct BackupStatus {
     pub is_empty: bool,
     /// The time up to which it has the cluster's audit events and recordings, by the names of their pipelines.
     pub members: BTreeMap<String, Option<jiff::Timestamp>>,
+    /// The damage before which a restore stops, unless the brake of a replica holds it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub damage: Option<String>,
     /// Why the last attempt has failed, or has left something out.
     pub error: Option<String>,
 }
@@ -96,6 +102,7 @@ impl LiveStatus {
         PipelineStatus {
             backup: reports.backup,
             objects: reports.objects,
+            lone_primary: reports.lone_primary,
             ..PipelineStatus::from(&self.get())
         }
     }

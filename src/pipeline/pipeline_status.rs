@@ -10,6 +10,7 @@ use driftless_core::telemetry::wait_registry;
 use driftless_engine::engine_status::{EngineStatus, LoginProbeStatus, PipelinePhase};
 use driftless_engine::session_plan;
 use driftless_engine::status_reason::StatusReason;
+use driftless_lifecycle::ConfiguredSite;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
@@ -103,6 +104,9 @@ pub struct PipelineStatus {
     pub state: PipelineState,
     /// The host or pod that runs the pipeline; null if none is known. For a topic, those of all its partitions.
     pub host: Option<String>,
+    /// The side that is the primary, while it has no replica. Only a running process reports it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lone_primary: Option<ConfiguredSite>,
     /// Whether the destination equals a state that the source had, with nothing missing.
     pub consistent: bool,
     /// Whether the destination was consistent at its last write. If so, it holds the state that the source had at
@@ -283,6 +287,7 @@ impl From<&EngineStatus> for PipelineStatus {
                 (_, PipelinePhase::Passive | PipelinePhase::Stopped) => None,
                 _ => Some(crate::pipeline_ownership::host()),
             },
+            lone_primary: None,
             consistent: status.is_known_consistent(),
             was_consistent: has_been_consistent(status),
             complete: status.complete_in_all().and_then(commit_time),

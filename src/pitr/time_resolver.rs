@@ -330,7 +330,10 @@ pub(crate) async fn prove_in_journal(
     origin: RecoveryTimeOrigin,
 ) -> Result<()> {
     let proving = async {
-        wait_for_journal(config, reader, log, time).await?;
+        if let Some(end) = wait_for_journal(config, reader, log, time).await? {
+            return Err(end.refusal("this machine's journal", time));
+        }
+
         let pause =
             CaptureObservationTimes::of_journal(config, reader).pause_at(time.as_microsecond());
         refuse_in_pause(log, pause, time, origin).await
@@ -338,17 +341,17 @@ pub(crate) async fn prove_in_journal(
     proving.await.map_err(|error| offer_backup(error, reader))
 }
 
-/// Fails unless `log`, the journal of `reader`, has every change up to `time`. Waits for a running process that is
-/// about to find that out.
+/// Returns the end of `log`, the journal of `reader`, unless that has every change up to `time`. Waits for a running
+/// process that is about to find that out.
 async fn wait_for_journal(
     config: &Config,
     reader: &AnyPipeline,
     log: &ReadOnlyJournal,
     time: Timestamp,
-) -> Result<()> {
+) -> Result<Option<LastProvenTime>> {
     let observed = || source_readers::observed(config, reader).complete;
     let Some(end) = ends_before(log, observed(), time).await? else {
-        return Ok(());
+        return Ok(None);
     };
 
     let timing = config.timing;
@@ -374,9 +377,9 @@ async fn wait_for_journal(
     );
 
     if observed() >= Some(time.as_microsecond()) {
-        return Ok(());
+        return Ok(None);
     }
-    Err(LastProvenTime(end.0.max(observed())).refusal("this machine's journal", time))
+    Ok(Some(LastProvenTime(end.0.max(observed()))))
 }
 
 /// Returns the last time up to `time` that the journal of `reader` proves, if it proves any. A replica may learn that
@@ -416,6 +419,28 @@ pub(crate) async fn refuse_outrun(
     reader: &AnyPipeline,
     log: &ReadOnlyJournal,
 ) -> Result<()> {
+    let Some((end, later)) = find_outrun(config, reader, log).await? else {
+        return Ok(());
+    };
+    let error = end.refusal("this machine's journal", later);
+    Err(offer_backup(error.about("the cluster has gone on"), reader))
+}
+
+/// Returns whether another machine has captured later changes than `log`, the journal of `reader`, has.
+pub(crate) async fn is_outrun(
+    config: &Config,
+    reader: &AnyPipeline,
+    log: &ReadOnlyJournal,
+) -> Result<bool> {
+    Ok(find_outrun(config, reader, log).await?.is_some())
+}
+
+/// Returns the end of `log`, and a later time that another machine has captured.
+async fn find_outrun(
+    config: &Config,
+    reader: &AnyPipeline,
+    log: &ReadOnlyJournal,
+) -> Result<Option<(LastProvenTime, Timestamp)>> {
     let limits = config.timing.limits;
     let mut later = None;
     if let Some(backup) = &reader.backup
@@ -433,10 +458,10 @@ pub(crate) async fn refuse_outrun(
         later = Some(Timestamp::now());
     }
 
-    let Some(later) = later else { return Ok(()) };
-    wait_for_journal(config, reader, log, later)
-        .await
-        .map_err(|error| offer_backup(error.about("the cluster has gone on"), reader))
+    let Some(later) = later else { return Ok(None) };
+    let end = wait_for_journal(config, reader, log, later).await;
+    let end = end.map_err(|error| offer_backup(error, reader))?;
+    Ok(end.map(|end| (end, later)))
 }
 
 /// Adds to an `error` about the journal of `reader` that there is a backup, if there is one.

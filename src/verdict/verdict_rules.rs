@@ -6,6 +6,7 @@
 use driftless_core::error::RemedyCommand;
 use driftless_core::model::{BrakeHold, TopicPartition};
 use driftless_engine::status_reason::StatusReason;
+use driftless_lifecycle::AdvisedCommand;
 use jiff::Timestamp;
 
 use super::pipeline_safeguards::DestinationRole;
@@ -349,11 +350,7 @@ impl PipelineVerdictInput<'_> {
         let diagnose = || RemedyCommand::new("Find the cause", "driftless check");
 
         match view.state {
-            PipelineState::Promoted => found(
-                ConcernKind::NoReplica,
-                "The primary has no replica.",
-                RemedyCommand::new("When the other side answers", "driftless failback"),
-            ),
+            PipelineState::Promoted => Some(self.no_replica()),
             _ if self.hold().is_some() || self.has_no_process() => None,
             PipelineState::Stopped => {
                 found(ConcernKind::Stopped, "Replication has stopped.", look())
@@ -400,6 +397,44 @@ impl PipelineVerdictInput<'_> {
             ),
             _ => self.following(),
         }
+    }
+
+    /// A failback copies the primary, so it helps only while that is sound.
+    fn no_replica(&self) -> ProtectionConcern {
+        let primary = self.view.lone_primary.filter(|_| !self.is_secondary);
+        let damage = self
+            .view
+            .backup
+            .as_ref()
+            .and_then(|one| one.damage.as_ref());
+        let restore = |purpose, site| {
+            RemedyCommand::new(purpose, AdvisedCommand::Restore(site, None).to_string())
+        };
+
+        let (what, remedies) = match (primary, damage) {
+            (Some(primary), _) if self.has_failed() => (
+                "The primary cannot be read, and has no replica.".to_owned(),
+                vec![
+                    RemedyCommand::new("Find the cause", "driftless check"),
+                    restore("It is lost for good", primary.other()),
+                ],
+            ),
+            (Some(primary), Some(damage)) => (
+                format!("The primary has no replica, and looks damaged: {damage}."),
+                vec![
+                    restore("Stop the auth servers, and restore it", primary),
+                    RemedyCommand::new("It was on purpose", "driftless resume"),
+                ],
+            ),
+            _ => (
+                "The primary has no replica.".to_owned(),
+                vec![RemedyCommand::new(
+                    "When the other side answers",
+                    "driftless failback",
+                )],
+            ),
+        };
+        self.concern(ConcernKind::NoReplica, what, remedies)
     }
 
     fn source_silent(&self) -> ProtectionConcern {

@@ -266,6 +266,8 @@ pub struct DamageBrake {
     pub is_armed: bool,
     /// The hold whose accepted damage passes.
     pub accepted: Option<Arc<BrakeHold>>,
+    /// An operator has accepted all changes up to this time. They do no damage, and later damage never begins with them.
+    pub accepted_until: Option<UnixMicros>,
     /// The census has every write up to this time. A stream may repeat earlier ones, which overwrite nothing.
     pub complete: Option<UnixMicros>,
 }
@@ -286,6 +288,7 @@ impl DamageBrake {
             long_transactions: LongTransactions::default(),
             is_armed: false,
             accepted: None,
+            accepted_until: None,
             complete: None,
         }
     }
@@ -318,9 +321,10 @@ impl DamageBrake {
                 }
             });
             let covers = covers.as_ref().map(|covers| covers as _);
-            let (deletes, damages) = self.apply(row, false, self.is_armed.then_some(at), covers);
+            let is_judged = self.is_armed && Some(at) > self.accepted_until;
+            let (deletes, damages) = self.apply(row, false, is_judged.then_some(at), covers);
             deletions.extend(deletes.then_some((index, at)));
-            let Some(damage) = damages.first().filter(|_| self.is_armed) else {
+            let Some(damage) = damages.first().filter(|_| is_judged) else {
                 continue;
             };
             // A wipe that goes key by key has already passed through other classes.
@@ -371,10 +375,28 @@ impl DamageBrake {
         backlog: &mut HeldDamageBacklog,
     ) {
         for row in batch.rows_after(from) {
+            if Some(row.at) <= self.accepted_until {
+                self.note(row, false);
+                continue;
+            }
+
             let (_, damages) = self.apply(row, false, Some(row.at), None);
             damages.into_iter().for_each(|damage| backlog.note(damage));
         }
         backlog.through.merge(&reach(batch));
+    }
+
+    /// Forgets the recent deletions and overwrites, so that later damage neither adds to them nor begins with them.
+    pub(crate) fn clear_window(&mut self) {
+        let classes = self
+            .counted
+            .0
+            .values_mut()
+            .chain(self.uncounted.0.values_mut());
+        classes.for_each(|class| class.peaks.clear());
+
+        self.overwrites = SlidingWindowCounter::default();
+        self.garbled = SlidingWindowCounter::default();
     }
 
     /// Returns how many items there are. `at` is the time of that state.

@@ -34,7 +34,7 @@ use crate::config::{Config, PipelineConfig, aimed};
 use crate::pipeline::command_reports::RestoreReport;
 use crate::pitr::journal_inspection::HistoryBound;
 use crate::pitr::restore::{RestoreWriteOptions, restore};
-use crate::pitr::time_resolver::{BackupHistory, DefaultRecoveryPoint, refuse_outrun};
+use crate::pitr::time_resolver::{BackupHistory, DefaultRecoveryPoint};
 use crate::registry::codec;
 
 /// One run of the command.
@@ -212,11 +212,14 @@ impl RestoreRun<'_> {
         if options.skip_state {
             return Ok(None);
         }
-        if is_journal_default && source.is_end(&at) && source.chosen.is_none() {
-            Box::pin(refuse_outrun(written, &source.reader, &source.log)).await?;
+        let pipeline = aimed(source.reader.clone(), dst)?;
+        let is_reviewed = is_whole_cluster(&pipeline) && !source.is_end(&at);
+        if is_reviewed || (is_journal_default && source.is_end(&at)) {
+            source
+                .refuse_outrun(written, &at, options.choices.into())
+                .await?;
         }
-        let contents =
-            Box::pin(self.restore_copy(aimed(source.reader.clone(), dst)?, source, &at)).await?;
+        let contents = Box::pin(self.restore_copy(pipeline, source, &at)).await?;
         Ok(contents.map(|contents| (contents, RestoredBackendRole::Copy)))
     }
 
@@ -293,9 +296,7 @@ impl RestoreRun<'_> {
             dry_run,
             ..
         } = *self.options;
-        let is_whole = pipeline.dst.layout() == DataLayout::Cluster
-            && pipeline.rules.is_empty()
-            && !pipeline.has_topic();
+        let is_whole = is_whole_cluster(&pipeline);
         let (config, logs) = self.alone(pipeline, source);
 
         let mut contents = None;
@@ -388,6 +389,13 @@ impl RestoreRun<'_> {
     }
 }
 
+/// Whether `pipeline` writes a state on which auth servers can start.
+fn is_whole_cluster(pipeline: &PipelineConfig) -> bool {
+    pipeline.dst.layout() == DataLayout::Cluster
+        && pipeline.rules.is_empty()
+        && !pipeline.has_topic()
+}
+
 /// Says that a restore stops before the damage of `hold`, if there is one.
 fn report_hold(
     hold: Option<&BrakeHold>,
@@ -411,7 +419,7 @@ pub(super) fn before_damage(hold: &BrakeHold, complete: Option<Timestamp>) -> Us
         MARK,
         format!("Restoring to {moment} {MARK}: {}.", hold.damage),
     );
-    message.sentence("Later changes are left out, locks too.");
+    message.sentence("Later changes are left out.");
     let history = format!("driftless history --since {}", to.unwrap_or(hold.since));
     message.remedies(&[
         RemedyCommand::new("List them", history),

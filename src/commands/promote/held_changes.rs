@@ -228,6 +228,7 @@ impl PromotionCandidate {
             let policy =
                 damage_policy(&*earlier.scratch.pipeline.src, &self.slices[0].brake_kinds)?;
             let consent = damage_scanner::OperatorAcceptedDamage {
+                resumed: None,
                 given: self.consent.clone(),
                 applied: self.applied,
             };
@@ -295,6 +296,7 @@ impl PromotionCandidate {
             return Ok(Vec::new());
         };
         let consent = damage_scanner::OperatorAcceptedDamage {
+            resumed,
             given: self.consent.clone(),
             applied: Some(applied),
         };

@@ -852,6 +852,37 @@ fn consent_to_a_purge_covers_stragglers_and_no_second_purge() {
 }
 
 #[test]
+fn damage_soon_after_an_accepted_purge_is_undone_without_that_purge() {
+    for (name, replica) in [("with", REPLICA), ("without", "")] {
+        let case = BackupFixture::new(&format!("purged_{name}_replica"), "sqlite", None, replica);
+        let site = &case.site;
+        let role = |n: usize| format!("/roles/team-{n}/params");
+        (0..14).for_each(|n| case.source.set(&role(n), ROLE));
+        let _running = case.start();
+
+        (0..14).for_each(|n| case.source.unset(&role(n)));
+        until_shipped(site);
+        if !replica.is_empty() {
+            held(site);
+        }
+        site.done("resume", &["--yes"]);
+        if !replica.is_empty() {
+            site.until_caught_up(PATIENCE);
+        }
+        case.source.set("/apps/later", "{}");
+        until_shipped(site);
+
+        purge_users(&case);
+        until_shipped(site);
+        for copy in [case.restored(&[]), case.restored_from_journal("copy")] {
+            assert!(copy.keys("/roles/team-").is_empty(), "{name} a replica");
+            assert!(copy.keys("/apps/").contains("/apps/later"));
+            assert!(copy.keys("/web/users/").contains(&user(11)));
+        }
+    }
+}
+
+#[test]
 #[ignore = "make test-long"]
 fn a_snapshot_of_etcd_has_the_damage_before_the_replica_has_read_it() {
     let case = BackupFixture::new("read_late", "etcd", None, REPLICA);

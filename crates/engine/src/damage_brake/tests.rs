@@ -261,6 +261,39 @@ fn deletions_add_up_for_five_minutes() {
 }
 
 #[test]
+fn changes_up_to_an_acceptance_are_no_damage_and_date_none() {
+    let accepting_until = |second| DamageBrake {
+        accepted_until: Some(second * SECOND),
+        ..brake()
+    };
+    let changes = [deletes("roles", 0..8, 1000), deletes("roles", 8..20, 1010)];
+
+    assert_eq!(began(&mut accepting_until(999), &changes), 1000);
+    assert_eq!(began(&mut accepting_until(1000), &changes), 1010);
+    assert_eq!(judge(&mut accepting_until(1010), &changes), None);
+
+    let mut backlog = HeldDamageBacklog::default();
+    accepting_until(1000).survey(&batch(&changes), &Position::Start, &mut backlog);
+    assert_eq!(backlog.damages, [lost("roles", 12, 12)]);
+}
+
+#[test]
+fn a_cleared_window_dates_no_damage() {
+    let mut brake = brake();
+    let earlier = [
+        deletes("roles", 0..3, 1000),
+        put("roles/3", "changed", 1000),
+        put("roles/4", "garbled", 1000),
+        put("other/0", "derived", 1000),
+        delete("other/0", 1000),
+    ];
+    assert_eq!(judge(&mut brake, &earlier), None);
+
+    brake.clear_window();
+    assert_eq!(began(&mut brake, &[put("authority", "other", 1010)]), 1010);
+}
+
+#[test]
 fn only_items_that_are_gone_count() {
     let four = deletes("roles", 0..4, 10);
     assert_eq!(damage(&[four.clone(), four.clone()]), None);

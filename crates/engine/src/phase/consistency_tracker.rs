@@ -83,6 +83,11 @@ pub(super) fn record_consistent(
         entries.extend(consent.into_iter().map(|entry| (entry, Position::End)));
     }
 
+    // The rest of an accepted purge may have been too small to be named. No recovery may go back into it.
+    if has_consent && let Some(brake) = &mut claimed.dispatcher.brake {
+        brake.clear_window();
+    }
+
     let seq = if entries.is_empty() {
         None
     } else {

@@ -19,6 +19,12 @@ fn set_login(db: &SqliteDb, login: &str) {
     db.put(&item(DEV, &json!({"kind": "role", "login": login})));
 }
 
+#[track_caller]
+fn assert_login(db: &SqliteDb, login: &str) {
+    let value = db.query(&format!("select value from kv where key = '{DEV}'"));
+    assert!(value.contains(login), "{value}");
+}
+
 /// Returns the word that follows `lead` in a refusal.
 fn word_after(refused: &CommandOutput, lead: &str) -> String {
     assert_says(refused, 2, &[lead]);
@@ -38,8 +44,7 @@ fn assert_answer(pod: &TestSite, options: &[&str], expected: Result<&str, &str>)
         Ok(login) => {
             assert_says(&shown, 0, &[login]);
             assert_says(&restored, 0, &[]);
-            let value = copy.query(&format!("select value from kv where key = '{DEV}'"));
-            assert!(value.contains(login), "{value}");
+            assert_login(&copy, login);
         }
         Err(why) => {
             assert_says(&shown, 2, &[why]);
@@ -69,7 +74,19 @@ fn a_journal_that_has_ended_answers_for_no_later_time() {
     assert_answer(pod, &["--at", &at], Err("--identity"));
     assert_answer(pod, &["--at", &at, "-i", "identity"], Ok("nobody"));
     let proven = word_after(&pod.run("promote", &["--at", &at]), "give ");
-    assert_answer(pod, &["--at", &proven], Ok("root"));
+    assert_says(
+        &pod.run("show", &["role/dev", "--at", &proven]),
+        0,
+        &["root"],
+    );
+
+    // It does not know the locks that came later.
+    let copy = SqliteDb::at(pod.folder().join("copy"));
+    let to = format!("sqlite://{}", copy.folder.display());
+    let restore = ["--to", &to, "--at", &proven];
+    assert_says(&pod.run("restore", &restore), 2, &["--exact"]);
+    pod.done("restore", &[&restore[..], &["--exact"]].concat());
+    assert_login(&copy, "root");
 
     set_login(a, "unseen");
     assert_answer(

@@ -18,7 +18,7 @@ use crate::support::installation::{
     IN_PLACE, Installation, ROLES, audit_logs, gate, has, moment, outlives_promotion, put,
     replace_folder, replicates, role, roles,
 };
-use crate::support::output::{assert_says, follow_remedy};
+use crate::support::output::{assert_says, follow_remedy, type_command};
 
 #[test]
 fn one_process_follows_the_cluster_there_and_back() {
@@ -806,6 +806,79 @@ fn a_journal_that_another_machine_has_outrun_is_not_restored_in_place() {
     second.done("promote", &[]);
     assert_says(&restore(), 2, &["no journal of timeline 2"]);
     assert!(has(a, "/later"));
+}
+
+#[test]
+fn an_outrun_journal_gives_no_earlier_state_without_the_later_locks_unasked() {
+    let all = Installation::new("outrun-locks").with_backup();
+    let Installation { pod, a, b, .. } = &all;
+    let first = all.run();
+    let at = until_shipped(pod);
+    assert!(first.stop(PATIENCE).success());
+
+    let second = all.new_pod();
+    let running = second.start("run", &["--takeover"]);
+    let lock = "/locks/mallory";
+    a.put(&item(
+        lock,
+        &json!({"kind": "lock", "spec": {"target": {"user": "mallory"}}}),
+    ));
+    replicates(&second, a, b, "/later");
+    until_shipped(&second);
+    assert!(running.stop(PATIENCE).success());
+    a.run("delete from kv");
+
+    let copy = SqliteDb::at(pod.folder().join("copy"));
+    let to_copy = format!("sqlite://{}", copy.folder.display());
+    let in_place = ["--to", "src", "--force", "--servers-stopped"];
+    let restore =
+        |to: &[&str], more: &[&str]| pod.run("restore", &[to, &["--at", &at], more].concat());
+    for to in [&["--to", &to_copy][..], &in_place] {
+        assert_says(
+            &restore(to, &[]),
+            2,
+            &["has gone on", "--identity", "--exact"],
+        );
+        assert_says(&restore(to, &["--exact", "--dry-run"]), 0, &[]);
+        assert_says(&restore(to, &["--identity", "identity"]), 0, &[]);
+    }
+    assert!(has(&copy, lock) && has(a, lock));
+}
+
+#[test]
+fn the_verdict_on_a_primary_without_a_replica_leads_to_a_restore_if_that_is_struck() {
+    let follow_verdict = |pod: &TestSite, why: &str| {
+        let mut verdict = json!(null);
+        pod.wait(why, PATIENCE, || {
+            verdict = pod.run("status", &["--json"]).json()["verdict"]["reasons"][0].take();
+            verdict["what"]
+                .as_str()
+                .is_some_and(|what| what.contains(why))
+        });
+
+        let remedies = verdict["remedies"].as_array().unwrap();
+        let mut commands = remedies.iter().map(|one| one["command"].as_str().unwrap());
+        assert!(commands.clone().all(|line| !line.contains("failback")));
+        let restore = commands.find(|line| line.starts_with("driftless restore"));
+        assert_says(&type_command(pod, restore.unwrap(), &[]), 0, &[]);
+    };
+
+    let all = Installation::new("struck-primary").with_backup();
+    let Installation { pod, a, b, .. } = &all;
+    let _running = all.run();
+    pod.done("promote", &[]);
+    put(b, "/since");
+    until_shipped(pod);
+
+    (0..ROLES).for_each(|n| b.delete(&role(n)));
+    follow_verdict(pod, "looks damaged");
+    assert_eq!((roles(b), has(b, "/since")), (ROLES, true));
+
+    put(b, "/last");
+    until_shipped(pod);
+    std::fs::remove_dir_all(&b.folder).unwrap();
+    follow_verdict(pod, "cannot be read");
+    assert_eq!((roles(a), has(a, "/last")), (ROLES, true));
 }
 
 #[test]
