@@ -39,11 +39,13 @@ const USUAL_BACKENDS: &str =
     "sqlite,sqlite,sqlite,sqlite,sqlite,postgresql,postgresql,etcd,etcd,dynamodb";
 
 /// Sequences that have failed once, and that few seeds draw. A whole run begins with them.
-const REGRESSIONS: [&str; 4] = [
+const REGRESSIONS: [&str; 6] = [
     "dynamodb,dynamodb promote-source-lost failback revert promote roll-back-primary promote",
     "sqlite,sqlite,logs rename",
     "sqlite,sqlite server-on-replica",
     "sqlite,sqlite server-was-on-replica",
+    "sqlite,sqlite purge-twice",
+    "sqlite,sqlite hand-over",
 ];
 
 /// The variables that docs/how-to/develop.md describes, except for those that choose the sequences.

@@ -66,7 +66,7 @@ impl ChaosWorld {
     }
 
     /// Goes to the machine whose process owns the cluster, if one says so.
-    fn go_to_owner(&mut self) {
+    pub fn go_to_owner(&mut self) {
         let is_owner = |machine: &ChaosMachine| {
             machine.status().is_some_and(|status| {
                 let state = &status["pipelines"][0]["state"];
@@ -524,7 +524,7 @@ impl ChaosWorld {
     }
 
     /// Follows advice until `run` says that it has caught up, and the tester's clients agree.
-    fn converge(&mut self) -> OracleResult {
+    pub fn converge(&mut self) -> OracleResult {
         self.machines
             .iter_mut()
             .for_each(|machine| machine.last_exit = None);

@@ -338,7 +338,7 @@ impl ChaosWorld {
     }
 
     /// How far a commit time may be from the tester's clock. A stream of DynamoDB has whole seconds.
-    fn clock_slack(&self) -> SignedDuration {
+    pub fn clock_slack(&self) -> SignedDuration {
         let is_coarse = self
             .sites
             .iter()
@@ -531,11 +531,45 @@ impl ChaosWorld {
         let from_backup = self.restore_backup(Some(at));
         let from_journal =
             self.restore_to_scratch(&self.machines[self.terminal], &format!("--at {at}"));
+        if let (Ok(backed_up), Ok(journaled)) = (&from_backup, &from_journal)
+            && let Some(lock) = backed_up
+                .kept_locks
+                .iter()
+                .find(|key| !journaled.items.contains_key(*key))
+        {
+            self.flag(
+                ViolationKind::WrongRestore,
+                format!("`restore --at {at}` keeps {lock} only if it reads the backup"),
+            );
+        }
+
         for found in [from_backup, from_journal].into_iter().flatten() {
             self.report.count("past states read");
             self.judge_moment(&found, at, &format!("restore --at {at}"));
         }
         self.judge_undo(at);
+    }
+
+    /// Checks that a plain `restore` gives a state between the time `accepted` and the damage. The journal may refuse.
+    pub fn judge_default_restores(&mut self, accepted: Timestamp) {
+        let Some(until) = self.damage.as_ref().map(|damage| damage.since) else {
+            return;
+        };
+        let from_journal = self.restore_to_scratch(&self.machines[self.terminal], "");
+
+        for found in [self.restore_backup(None)]
+            .into_iter()
+            .chain(from_journal.map(Ok))
+        {
+            self.report.count("restores after an acceptance");
+            let wrong = match found {
+                Ok(found) => self.difference_from_period(&found.items, accepted, until),
+                Err(refusal) => Some(refusal),
+            };
+            if let Some(wrong) = wrong {
+                self.flag(ViolationKind::WrongRestore, wrong);
+            }
+        }
     }
 
     /// Checks, by the locks that it calls new, that an undo compares the time `at` with the primary. It may refuse.

@@ -146,6 +146,10 @@ pub enum ChaosStep {
     Strike(TargetRole, DisasterKind),
     /// All users and roles are overwritten, and then put right.
     Spoil,
+    /// A purge is accepted, and another follows at once. Then both histories are restored.
+    PurgeTwice,
+    /// The other machine takes over, and the cluster writes. Then an earlier moment is restored on the first.
+    HandOver,
     /// The primary is lost with both machines, and the operator promotes an outdated replica on a new one.
     LoseRegion(ReplicaLag),
     /// All roles are deleted. Before the failover, somebody starts an auth server on the held replica.
@@ -227,6 +231,8 @@ const STEPS: &[(&str, ChaosStep, [usize; 3])] = {
         ("roll-back-replica", Strike(Replica, RollBack), [2, 0, 2]),
         ("lose-replica", Strike(Replica, Lose), [2, 1, 2]),
         ("spoil", Spoil, [1, 0, 0]),
+        ("purge-twice", PurgeTwice, [1, 0, 0]),
+        ("hand-over", HandOver, [1, 0, 0]),
         (
             "lose-region-replica-away",
             LoseRegion(ReplicaLag::Away),
@@ -394,6 +400,7 @@ impl ChaosSequence {
             situation = match (step, situation) {
                 (
                     ChaosStep::Strike(TargetRole::Primary, _)
+                    | ChaosStep::PurgeTwice
                     | ChaosStep::Disconnect(TargetRole::Primary, _),
                     _,
                 ) => ExpectedSituation::Struck,

@@ -13,6 +13,7 @@ use driftless_testkit::until::{until, within};
 use jiff::{SignedDuration, Timestamp};
 use serde_json::json;
 
+use crate::OPTIONS;
 use crate::cluster::{
     self, BackendItems, CriticalClass, GARBAGE, ItemWrites, PrimaryHistory, STRAY_HEARTBEAT,
     STRAY_ROLE,
@@ -203,6 +204,8 @@ impl ChaosWorld {
         if matches!(
             step,
             ChaosStep::Strike(..)
+                | ChaosStep::PurgeTwice
+                | ChaosStep::HandOver
                 | ChaosStep::Disconnect(..)
                 | ChaosStep::LoseRegion(_)
                 | ChaosStep::UseReplica(_)
@@ -218,6 +221,8 @@ impl ChaosWorld {
             ChaosStep::Strike(TargetRole::Primary, disaster) => self.strike_primary(disaster)?,
             ChaosStep::Strike(TargetRole::Replica, disaster) => self.strike_replica(disaster),
             ChaosStep::Spoil => self.spoil()?,
+            ChaosStep::PurgeTwice => self.purge_twice()?,
+            ChaosStep::HandOver => self.hand_over()?,
             ChaosStep::LoseRegion(lag) => self.lose_region(lag)?,
             ChaosStep::UseReplica(server) => self.use_replica(server)?,
             ChaosStep::Disconnect(role, outage) => {
@@ -558,6 +563,56 @@ impl ChaosWorld {
         if let Some(damage) = &mut self.damage {
             damage.is_held = false;
         }
+    }
+
+    /// A restore must undo the second purge, and not the one that the operator has accepted.
+    fn purge_twice(&mut self) -> OracleResult {
+        if !self.is_replicating() {
+            return Ok(());
+        }
+        self.protect()?;
+        self.await_backup()?;
+        self.strike_primary(DisasterKind::Purge(CriticalClass::Users))?;
+
+        let accepted = Timestamp::now();
+        self.resume();
+        if self.damage.is_some() {
+            return Ok(());
+        }
+        self.converge()?;
+        self.write();
+        self.await_backup()?;
+
+        // A change that has the same time as an acceptance belongs to it.
+        let caught_up = Timestamp::now();
+        within(OPTIONS.patience, || {
+            Timestamp::now() > caught_up + self.clock_slack()
+        });
+        self.strike_primary(DisasterKind::Purge(CriticalClass::Roles))?;
+        self.await_backup()?;
+        self.judge_default_restores(accepted);
+        Ok(())
+    }
+
+    /// Leaves a journal behind that has ended, and that lacks a lock.
+    fn hand_over(&mut self) -> OracleResult {
+        if !self.is_replicating() {
+            return Ok(());
+        }
+        self.protect()?;
+        self.go_to_owner();
+        let at = Timestamp::now();
+        self.await_backup()?;
+
+        self.machine().stop();
+        self.terminal = 1 - self.terminal;
+        self.protect()?;
+        self.await_backup()?;
+
+        self.terminal = 1 - self.terminal;
+        self.report.count("handovers");
+        self.judge_past(at);
+        Ok(())
     }
 
     fn lose_machines(&mut self) {
