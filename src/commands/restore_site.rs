@@ -207,9 +207,14 @@ impl RestoreSource {
             return Ok(());
         }
 
-        let newest = self.newest_journal(config).await.map_err(offer_exact)?;
-        if Box::pin(is_outrun(config, &newest.reader, &newest.log)).await? {
-            let error = Error::config("this journal has ended, and another machine has gone on")
+        let is_behind = match self.newest_journal(config).await {
+            Ok(newest) => Box::pin(is_outrun(config, &newest.reader, &newest.log)).await?,
+            // This machine has not captured the current timeline.
+            Err(error) if error.kind() == ErrorKind::Config => true,
+            Err(error) => return Err(offer_exact(error)),
+        };
+        if is_behind {
+            let error = Error::config("this journal has ended, and the cluster has gone on")
                 .during(format!("restore {}", self.reader.name));
             return Err(offer_exact(offer_backup(error, &self.reader)));
         }

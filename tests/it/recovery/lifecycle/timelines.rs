@@ -54,6 +54,23 @@ fn assert_answer(pod: &TestSite, options: &[&str], expected: Result<&str, &str>)
     }
 }
 
+/// The same for a journal that has the time `at`, but not the locks that came after its end.
+fn assert_answer_of_ended_journal(pod: &TestSite, at: &str, login: &str) {
+    assert_says(&pod.run("show", &["role/dev", "--at", at]), 0, &[login]);
+
+    let folder = tempfile::tempdir().unwrap();
+    let to = format!("sqlite://{}", folder.path().display());
+    let restore = ["--to", &to, "--at", at];
+    assert_says(
+        &pod.run("restore", &restore),
+        2,
+        &["has gone on", "--exact"],
+    );
+
+    pod.done("restore", &[&restore[..], &["--exact"]].concat());
+    assert_login(&SqliteDb::at(folder.path()), login);
+}
+
 #[test]
 fn a_journal_that_has_ended_answers_for_no_later_time() {
     let all = Installation::new("ended").with_backup();
@@ -74,19 +91,7 @@ fn a_journal_that_has_ended_answers_for_no_later_time() {
     assert_answer(pod, &["--at", &at], Err("--identity"));
     assert_answer(pod, &["--at", &at, "-i", "identity"], Ok("nobody"));
     let proven = word_after(&pod.run("promote", &["--at", &at]), "give ");
-    assert_says(
-        &pod.run("show", &["role/dev", "--at", &proven]),
-        0,
-        &["root"],
-    );
-
-    // It does not know the locks that came later.
-    let copy = SqliteDb::at(pod.folder().join("copy"));
-    let to = format!("sqlite://{}", copy.folder.display());
-    let restore = ["--to", &to, "--at", &proven];
-    assert_says(&pod.run("restore", &restore), 2, &["--exact"]);
-    pod.done("restore", &[&restore[..], &["--exact"]].concat());
-    assert_login(&copy, "root");
+    assert_answer_of_ended_journal(pod, &proven, "root");
 
     set_login(a, "unseen");
     assert_answer(
@@ -159,7 +164,11 @@ fn an_abandoned_branch_is_listed_and_read_only_by_its_name() {
         let ask = |options: &[&str], expected| {
             assert_answer(machine, &[options, history].concat(), expected)
         };
-        ask(&["--at", &good], Ok("nobody"));
+        if history.is_empty() {
+            assert_answer_of_ended_journal(machine, &good, "nobody");
+        } else {
+            ask(&["--at", &good], Ok("nobody"));
+        }
         ask(&["--at", &bad], Err("  --timeline 1\n"));
         ask(&["--at", &bad, "--timeline", "1"], Ok("root"));
         ask(&["--at", &bad, "--timeline", "7"], Err("unknown"));
