@@ -67,9 +67,10 @@ impl Browser {
         answer["value"].clone()
     }
 
-    /// Returns the large number of the page in seconds, and the sentence below it.
+    /// Returns the data at risk in seconds, and the text of the verdict with its remedies.
     fn read(&self) -> (f64, String) {
-        let script = "return [document.querySelector('h1').innerText, document.querySelector('h1 + p').innerText]";
+        let script = "const [verdict, , risk] = document.querySelector('header').children;
+                      return [risk.querySelector('.answer').innerText, verdict.innerText]";
         let texts = self.call("/execute/sync", &json!({ "script": script, "args": [] }));
         let number = texts[0]
             .as_str()
@@ -148,7 +149,7 @@ fn page_says_within_two_seconds_what_would_be_lost() {
     server.kill();
     let died = Instant::now();
     let dies = worst(&browser, || died.elapsed().as_secs_f64());
-    let (_, sentence) = browser.read();
+    let (_, verdict) = browser.read();
     println!(
         "FIGURE the page's number was wrong by at most {writes:.1} s (writes), {stalls:.1} s (stalls), {dies:.1} s (dies)"
     );
@@ -157,6 +158,6 @@ fn page_says_within_two_seconds_what_would_be_lost() {
         "{}",
         site.log()
     );
-    assert!(sentence.contains("driftless promote"), "{sentence}");
+    assert!(verdict.contains("driftless promote"), "{verdict}");
     assert!(writer.wait().is_ok() && program.stop(PATIENCE).success());
 }
