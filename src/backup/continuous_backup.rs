@@ -352,7 +352,7 @@ impl ContinuousBackup {
         problems.extend(held.as_ref().map(hold_notice));
         self.status.report(|reports| {
             if let Some(backup) = &mut reports.backup {
-                backup.damage = held.map(|hold| hold.cause().to_string());
+                backup.damage = held.map(|hold| hold.cause());
             }
         });
         shipped

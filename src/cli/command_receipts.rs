@@ -403,7 +403,7 @@ pub(super) fn after_failback(is_reversed: bool) -> UserMessage {
     message.blank_line();
     if !is_reversed {
         message.sentence(
-            "Both sites have their old roles. A running `driftless run` goes on by itself.",
+            "The replica follows `src` again. A running `driftless run` goes on by itself.",
         );
         return message;
     }
