@@ -846,6 +846,7 @@ fn an_outrun_journal_gives_no_earlier_state_without_the_later_locks_unasked() {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn the_verdict_on_a_primary_without_a_replica_leads_to_a_restore_if_that_is_struck() {
     let follow_verdict = |pod: &TestSite, why: &str| {
         let mut verdict = json!(null);
