@@ -128,18 +128,7 @@ impl KafkaSink {
         let metadata = self.topic.read()?;
         self.refuse_other_pipeline(claim, &metadata)?;
         let record = metadata.record(&claim.pipeline);
-        // An earlier claim of this process may have lost its response, and become visible only now.
-        let unconfirmed = *self.unconfirmed_epoch.lock();
-        let own = record
-            .iter()
-            .filter(|record| record.owner == claim.owner)
-            .flat_map(|record| &record.lanes)
-            .find(|lane| Some(lane.epoch) == unconfirmed);
-        let claim = LaneClaim {
-            seen_epoch: own.map(|lane| lane.epoch).or(claim.seen_epoch),
-            ..claim.clone()
-        };
-        LaneTakeover::of(&claim, "", record.as_ref(), false)?;
+        admit_claim(claim, record.as_ref(), *self.unconfirmed_epoch.lock())?;
         Ok(metadata)
     }
 
@@ -401,5 +390,63 @@ impl Sink for KafkaSink {
         let pipeline = pipeline.clone();
         let seen = seen.clone();
         self.run(move |sink, _| sink.release(&pipeline, &seen))
+    }
+}
+
+/// Checks `claim` against the stored `record`. An earlier claim of this process, which wrote the epoch `unconfirmed`,
+/// may have lost its response and become visible only now. That one does not fence it.
+fn admit_claim(
+    claim: &LaneClaim,
+    record: Option<&PipelineRecord>,
+    unconfirmed: Option<u64>,
+) -> Result<()> {
+    let own = record
+        .filter(|record| record.owner == claim.owner)
+        .into_iter()
+        .flat_map(|record| &record.lanes)
+        .find(|lane| Some(lane.epoch) == unconfirmed);
+    let claim = LaneClaim {
+        seen_epoch: own.map(|lane| lane.epoch).or(claim.seen_epoch),
+        ..claim.clone()
+    };
+    LaneTakeover::of(&claim, "", record, false).map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use driftless_core::error::ErrorKind;
+    use driftless_core::model::{OwnerId, StoredPipelineSettings};
+
+    use super::*;
+
+    fn first_claim(owner: &str) -> LaneClaim {
+        LaneClaim {
+            pipeline: PipelineId::new("capture"),
+            lane: 0,
+            owner: OwnerId(owner.into()),
+            scope: StoredPipelineSettings {
+                layout: String::new(),
+                extent: String::new(),
+                lanes: 1,
+                history: None,
+            },
+            seen_epoch: None,
+            seen_commit: None,
+            foreign: false,
+        }
+    }
+
+    #[test]
+    fn only_its_own_unconfirmed_claim_does_not_fence_a_process() {
+        let claim = first_claim("one");
+        let admit = |winner: &str, is_unconfirmed: bool| {
+            let taken = LaneTakeover::of(&first_claim(winner), "", None, false).unwrap();
+            let unconfirmed = is_unconfirmed.then_some(taken.lane.epoch);
+            admit_claim(&claim, Some(&taken.record), unconfirmed).map_err(|error| error.kind())
+        };
+
+        assert_eq!(admit("one", true), Ok(()));
+        assert_eq!(admit("one", false), Err(ErrorKind::Fenced));
+        assert_eq!(admit("other", true), Err(ErrorKind::Fenced));
     }
 }

@@ -186,7 +186,7 @@ pub(crate) struct KafkaTopic {
     pub(crate) group: Mutex<Option<Arc<GroupConsumer>>>,
     reading: Mutex<StateTopicReader>,
     cached: Mutex<TopicCaptureMetadata>,
-    /// The serial of the last state that this process has committed, unless a read has failed since.
+    /// The serial of the last state that this process has committed, unless a read that waited for it has failed.
     committed: Mutex<RecordSequenceNumber>,
     /// By topic and partition: the offset after the last rejected record, and the number of such records.
     rejected: Mutex<HashMap<(String, i32), (i64, u64)>>,
@@ -332,11 +332,13 @@ impl KafkaTopic {
     /// Reads the state that is committed now. Blocks. Kafka answers a transaction a moment before readers see it, so
     /// this waits for the last commit of this process.
     pub(crate) fn read(&self) -> Result<TopicCaptureMetadata> {
-        let committed = *self.committed.lock();
-        let metadata = self.read_up_to(committed);
-        if metadata.is_err() {
-            // The topic may have lost that commit, and then no read would succeed again.
-            *self.committed.lock() = RecordSequenceNumber::default();
+        let awaited = *self.committed.lock();
+        let metadata = self.read_up_to(awaited);
+
+        // The topic may have lost that commit, and then no read would succeed again. A newer one is still awaited.
+        let mut committed = self.committed.lock();
+        if metadata.is_err() && *committed == awaited {
+            *committed = RecordSequenceNumber::default();
         }
         metadata
     }
