@@ -365,8 +365,9 @@ async fn logs_at(
     for written in archive.one_source()? {
         let history = JournalHistory::open(&archive.config, &written, options.timeline.chosen)?;
         let (reader, log) = history.at(at.and_then(HistoryBound::time)).await?;
-        if at.is_none() && options.timeline.chosen.is_none() {
-            Box::pin(refuse_outrun(&archive.config, &reader, &log)).await?;
+        if at.is_none() {
+            let chosen = options.timeline.chosen;
+            Box::pin(refuse_outrun(&archive.config, &reader, &log, chosen)).await?;
         }
         logs.push((reader, log));
     }

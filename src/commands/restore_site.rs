@@ -138,8 +138,7 @@ impl RestoreSource {
             applied: accepted,
         };
         let rules = damage_scanner::rules_of(&self.reader, threshold)?;
-        let found =
-            damage_scanner::first_hold(self.log.clone(), rules, state.resumed, consent).await?;
+        let found = damage_scanner::first_hold(self.log.clone(), rules, None, consent).await?;
 
         // The replica has seen more in the gap, such as a rollback.
         let behind_gap = state
@@ -189,36 +188,83 @@ impl RestoreSource {
         Self::journal(config, written, self.chosen, None).await
     }
 
-    /// Fails if another machine has captured later changes, and the restore of the state `at` depends on them.
+    /// Fails if the restore depends on changes that only another machine has captured: for the newest state, or for the
+    /// locks and keys that an earlier one keeps from later. `records` is `None` unless it writes to one of two sites.
     pub(crate) async fn refuse_outrun(
         &self,
         config: &Config,
-        at: &HistoryBound,
+        records: Option<(&ClusterView, ConfiguredSite)>,
+        is_earlier: bool,
         choices: RewindChoices,
     ) -> Result<()> {
-        if self.backup.is_some() || self.chosen.is_some() {
-            return Ok(());
-        }
-        if self.is_end(at) {
-            return Box::pin(refuse_outrun(config, &self.reader, &self.log)).await;
-        }
-
-        if choices.exact {
+        // The resolver has proven an earlier state itself.
+        if self.backup.is_some() || (is_earlier && choices.exact) {
             return Ok(());
         }
 
+        let successor = match records {
+            Some((view, to)) => self.successor_by_records(config, view, to).await,
+            None if is_earlier => self.successor_by_history(config).await?,
+            None => {
+                return Box::pin(refuse_outrun(config, &self.reader, &self.log, self.chosen)).await;
+            }
+        };
+        let Some(successor) = successor else {
+            return Ok(());
+        };
+
+        let error = Error::config(format!("this journal has ended, and {successor}"))
+            .during(format!("restore {}", self.reader.name));
+        let error = offer_backup(error, &self.reader);
+        Err(if is_earlier {
+            offer_exact(error)
+        } else {
+            error
+        })
+    }
+
+    /// Says who has later changes than this machine's journals, and what to do, if the sites know of anybody. The
+    /// restore writes `to` one of them.
+    async fn successor_by_records(
+        &self,
+        config: &Config,
+        view: &ClusterView,
+        to: ConfiguredSite,
+    ) -> Option<String> {
+        if let Some(capturer) = view.other_capturer().await {
+            let host = capturer.host();
+            return Some(format!("another machine has gone on; restore on {host}"));
+        }
+
+        // Nobody has captured the timeline of this primary, and the review reads the primary itself.
+        let timeline = view.topology.timeline().id();
+        let is_primary = matches!(view.topology.role(to), Some(SiteRole::Primary { .. }));
+        if is_primary && self.timeline() != timeline {
+            return None;
+        }
+
+        // A lost site names no capturer.
+        let complete = view.current_backup()?.complete?;
+        let newest = self.newest_journal(config).await.ok();
+        let observed = newest
+            .filter(|newest| newest.timeline() == timeline)
+            .and_then(|newest| source_readers::observed(config, &newest.reader).complete);
+        (Some(complete.as_microsecond()) > observed).then(|| {
+            format!("the backup goes on until {complete:.0}; restore on the machine that wrote it")
+        })
+    }
+
+    /// The same without asking a site.
+    async fn successor_by_history(&self, config: &Config) -> Result<Option<String>> {
         let is_behind = match self.newest_journal(config).await {
-            Ok(newest) => Box::pin(is_outrun(config, &newest.reader, &newest.log)).await?,
+            Ok(newest) => {
+                Box::pin(is_outrun(config, &newest.reader, &newest.log, self.chosen)).await?
+            }
             // This machine has not captured the current timeline.
             Err(error) if error.kind() == ErrorKind::Config => true,
             Err(error) => return Err(offer_exact(error)),
         };
-        if is_behind {
-            let error = Error::config("this journal has ended, and the cluster has gone on")
-                .during(format!("restore {}", self.reader.name));
-            return Err(offer_exact(offer_backup(error, &self.reader)));
-        }
-        Ok(())
+        Ok(is_behind.then(|| "the cluster has gone on".to_owned()))
     }
 
     /// Reviews the state `at` for a destination that has no later one.
@@ -548,12 +594,17 @@ impl<'c> SiteRestore<'c> {
             }
             Err(error) => return Err(error),
         };
+        let is_earlier = restored.later || at.time().is_some();
         match (&source.backup, &view) {
             (None, Some(view)) => {
-                self.refuse_stale_journal(view, source, at, restored.later, consent.choices)
+                self.refuse_stale_journal(view, source, at, is_earlier, consent.choices)
                     .await?
             }
-            (None, None) => source.refuse_outrun(config, at, consent.choices).await?,
+            (None, None) => {
+                source
+                    .refuse_outrun(config, None, is_earlier, consent.choices)
+                    .await?
+            }
             (Some(_), _) => {}
         }
 
@@ -823,11 +874,9 @@ impl<'c> SiteRestore<'c> {
         view: &ClusterView,
         source: &RestoreSource,
         at: &HistoryBound,
-        has_later: bool,
+        is_earlier: bool,
         choices: RewindChoices,
     ) -> Result<()> {
-        let refusal = |why: String| offer_backup(self.refusal(why), &source.reader);
-
         let timeline = view.topology.timeline();
         let is_current = source.timeline() == timeline.id();
         if !is_current && source.chosen.is_some() {
@@ -837,29 +886,19 @@ impl<'c> SiteRestore<'c> {
         let is_wanted = |fork: &TimelineFork| at.time().is_none_or(|at| at >= fork.began);
         if !is_current && timeline.fork().is_some_and(is_wanted) {
             let capturer = view.capturer().await;
-            return Err(refusal(format!(
+            let error = self.refusal(format!(
                 "this machine has no journal of timeline {}; restore on {}",
                 timeline.number(),
                 capturer
                     .as_ref()
                     .map_or("the one that ran driftless since", OwnerId::host)
-            )));
+            ));
+            return Err(offer_backup(error, &source.reader));
         }
 
-        // The resolver has proven an earlier state itself.
-        let is_earlier = has_later || at.time().is_some();
-        if is_earlier && choices.exact {
-            return Ok(());
-        }
-
-        if let Some(successor) = self.successor(view, source).await {
-            let error = refusal(format!("this journal has ended, and {successor}"));
-            return Err(if is_earlier {
-                offer_exact(error)
-            } else {
-                error
-            });
-        }
+        source
+            .refuse_outrun(self.config, Some((view, self.to)), is_earlier, choices)
+            .await?;
         if is_earlier || !is_current {
             return Ok(());
         }
@@ -877,31 +916,6 @@ impl<'c> SiteRestore<'c> {
             return Err(offer_backup(error, &source.reader));
         }
         Ok(())
-    }
-
-    /// Says who has later changes than this machine's journals, and what to do, if anybody has.
-    async fn successor(&self, view: &ClusterView, source: &RestoreSource) -> Option<String> {
-        if let Some(capturer) = view.other_capturer().await {
-            let host = capturer.host();
-            return Some(format!("another machine has gone on; restore on {host}"));
-        }
-
-        // Nobody has captured the timeline of this primary, and the review reads the primary itself.
-        let timeline = view.topology.timeline().id();
-        let is_primary = matches!(view.topology.role(self.to), Some(SiteRole::Primary { .. }));
-        if is_primary && source.timeline() != timeline {
-            return None;
-        }
-
-        // A lost site names no capturer.
-        let complete = view.current_backup()?.complete?;
-        let newest = source.newest_journal(self.config).await.ok();
-        let observed = newest
-            .filter(|newest| newest.timeline() == timeline)
-            .and_then(|newest| source_readers::observed(self.config, &newest.reader).complete);
-        (Some(complete.as_microsecond()) > observed).then(|| {
-            format!("the backup goes on until {complete:.0}; restore on the machine that wrote it")
-        })
     }
 
     /// Makes the site equal to the scratch backend. Returns false if told to stop first.

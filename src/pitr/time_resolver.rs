@@ -413,26 +413,29 @@ pub(crate) async fn last_proven_time(
     Ok(before_backlog(&log, at).await.or(Some(time)))
 }
 
-/// Fails if another machine has captured later changes than `log`, the journal of `reader`, has.
+/// Fails if another machine has captured later changes than `log`, the journal of `reader`, has. If the operator
+/// has `chosen` its timeline, the changes of later timelines do not count.
 pub(crate) async fn refuse_outrun(
     config: &Config,
     reader: &AnyPipeline,
     log: &ReadOnlyJournal,
+    chosen: Option<TimelineName>,
 ) -> Result<()> {
-    let Some((end, later)) = find_outrun(config, reader, log).await? else {
+    let Some((end, later)) = find_outrun(config, reader, log, chosen).await? else {
         return Ok(());
     };
     let error = end.refusal("this machine's journal", later);
     Err(offer_backup(error.about("the cluster has gone on"), reader))
 }
 
-/// Returns whether another machine has captured later changes than `log`, the journal of `reader`, has.
+/// Returns whether [`refuse_outrun`] would fail.
 pub(crate) async fn is_outrun(
     config: &Config,
     reader: &AnyPipeline,
     log: &ReadOnlyJournal,
+    chosen: Option<TimelineName>,
 ) -> Result<bool> {
-    Ok(find_outrun(config, reader, log).await?.is_some())
+    Ok(find_outrun(config, reader, log, chosen).await?.is_some())
 }
 
 /// Returns the end of `log`, and a later time that another machine has captured.
@@ -440,19 +443,27 @@ async fn find_outrun(
     config: &Config,
     reader: &AnyPipeline,
     log: &ReadOnlyJournal,
+    chosen: Option<TimelineName>,
 ) -> Result<Option<(LastProvenTime, Timestamp)>> {
     let limits = config.timing.limits;
+    let own = reader.direction.timeline;
+
     let mut later = None;
     if let Some(backup) = &reader.backup
         && let Ok(Ok(Some(head))) = timeout(limits.answer, Box::pin(backup.open()?.head())).await
-        && head.knows(reader.direction.timeline)
+        && (head.timeline() == own || (chosen.is_none() && head.knows(own)))
     {
         later = head.complete.or(Some(head.written));
     }
 
+    // A passive process waits for one that captures the newest timeline.
+    let is_superseded = readers_by_timeline(config, reader)
+        .iter()
+        .any(|(other, _)| other.id() != own && other.knows(own));
     let local = StateDir::new(&config.state_dir, &reader.name);
-    if let Ok(LocalProcessState::Answers(view)) =
-        control_socket::status(&local, limits.status).await
+    if (chosen.is_none() || !is_superseded)
+        && let Ok(LocalProcessState::Answers(view)) =
+            control_socket::status(&local, limits.status).await
         && view.state == PipelineState::Passive
     {
         later = Some(Timestamp::now());

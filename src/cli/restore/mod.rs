@@ -216,7 +216,7 @@ impl RestoreRun<'_> {
         let is_reviewed = is_whole_cluster(&pipeline) && !source.is_end(&at);
         if is_reviewed || (is_journal_default && source.is_end(&at)) {
             source
-                .refuse_outrun(written, &at, options.choices.into())
+                .refuse_outrun(written, None, is_reviewed, options.choices.into())
                 .await?;
         }
         let contents = Box::pin(self.restore_copy(pipeline, source, &at)).await?;

@@ -426,6 +426,28 @@ fn a_purge_between_two_pods_is_held_and_later_changes_are_shipped() {
 
 #[test]
 #[ignore = "make test-long"]
+fn a_journal_that_has_ended_is_not_restored_in_place_even_if_its_timeline_is_named() {
+    let case = BackupFixture::new("ended_alone", "sqlite", None, "");
+    let site = &case.site;
+    assert!(case.start().stop(PATIENCE).success());
+
+    case.source.set("/apps/later", "{}");
+    TestSite::new("other-pod", &case.yaml).done("backup", &[]);
+    let newest = case.source.dump(now_us());
+
+    let in_place = ["--to", "src", "--force", "--servers-stopped"];
+    for timeline in [&[][..], &["--timeline", "1"]] {
+        let refused = site.run("restore", &[&in_place, timeline].concat());
+        assert_says(&refused, 2, &["the cluster has gone on", "--identity"]);
+        assert_same(&newest, &case.source.dump(now_us()));
+    }
+
+    site.done("restore", &[&in_place[..], &["-i", "identity"]].concat());
+    assert_same(&newest, &case.source.dump(now_us()));
+}
+
+#[test]
+#[ignore = "make test-long"]
 fn resume_does_not_accept_a_wipe_unasked() {
     let case = BackupFixture::new("wiped_alone", "sqlite", None, "");
     let _running = case.start();

@@ -88,6 +88,7 @@ fn a_journal_that_has_ended_answers_for_no_later_time() {
     running.kill();
 
     assert_answer(pod, &[], Err("the cluster has gone on"));
+    assert_answer(pod, &["--timeline", "1"], Err("the cluster has gone on"));
     assert_answer(pod, &["--at", &at], Err("--identity"));
     assert_answer(pod, &["--at", &at, "-i", "identity"], Ok("nobody"));
     let proven = word_after(&pod.run("promote", &["--at", &at]), "give ");
@@ -119,6 +120,7 @@ fn a_passive_pod_does_not_take_its_old_journal_for_the_newest_state() {
         status["state"] == "passive"
     });
     assert_answer(pod, &[], Err("the cluster has gone on"));
+    assert_answer(pod, &["--timeline", "1"], Err("the cluster has gone on"));
 }
 
 #[test]
