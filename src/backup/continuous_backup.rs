@@ -9,7 +9,7 @@ use driftless_backup::{
     ShippingRoundInput,
 };
 use driftless_core::error::{Error, Result};
-use driftless_core::model::commit_time;
+use driftless_core::model::{StoreItemCounts, commit_time};
 use driftless_core::source::BoxedFuture;
 use driftless_core::telemetry::{names, timestamp_seconds};
 use driftless_core::timing_settings::{TimingSettings, wall_clock};
@@ -28,7 +28,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::cluster_members::{BackupMemberShipper, BackupShippingTarget};
 use super::damage_decision::{DamageCheckedRange, DamageReportSource, ReplicaBrakeState};
-use super::damage_scanner::{DamageReport, JournalDamageScanner, rules_of};
+use super::damage_scanner::{DamageReport, JournalDamageScanner, OperatorAcceptedDamage, rules_of};
 use super::{
     branch_notice, extra_file_backup, hold_notice, own_brake, resumed, site_addresses, threshold,
     uploader,
@@ -303,8 +303,14 @@ impl ContinuousBackup {
             .as_ref()
             .and(self.local.complete())
             .and_then(commit_time);
-        let accepted = resumed.max(self.last_consent(replica.as_ref()));
-        let judgement = self.judge(resumed.max(applied_earlier), accepted).await?;
+        let consent = OperatorAcceptedDamage {
+            resumed,
+            given: self.last_consent(replica.as_ref()),
+            applied: applied_earlier,
+        };
+        let judgement = self
+            .judge(resumed.max(applied_earlier), consent.until())
+            .await?;
         let complete = complete.filter(|_| {
             judgement
                 .as_ref()
@@ -358,10 +364,11 @@ impl ContinuousBackup {
         shipped
     }
 
-    /// Returns when the `replica` last caught up with accepted changes. One that is starting does not know yet.
-    fn last_consent(&self, replica: Option<&EngineStatus>) -> Option<Timestamp> {
+    /// Returns what the `replica` had when it last caught up with accepted changes. One that is starting does not know
+    /// yet.
+    fn last_consent(&self, replica: Option<&EngineStatus>) -> Option<StoreItemCounts> {
         let given = session_plan::last_consent(&replica?.progress.frontier);
-        Some(given.or_else(|| self.local.progress().consent)?.at)
+        given.or_else(|| self.local.progress().consent)
     }
 
     /// Lets the members follow the state into its backup, or into a branch of that.

@@ -37,16 +37,14 @@ impl ReplicaBrakeState {
             .hold
             .as_ref()
             .is_some_and(|hold| hold.accepted.is_none());
+        let given = session_plan::last_consent(&replica.progress.frontier);
+        let applied = replica
+            .progress
+            .complete
+            .filter(|_| replica.progress.consistent || is_held)
+            .and_then(commit_time);
         Self {
-            consent: OperatorAcceptedDamage {
-                resumed: None,
-                given: session_plan::last_consent(&replica.progress.frontier),
-                applied: replica
-                    .progress
-                    .complete
-                    .filter(|_| replica.progress.consistent || is_held)
-                    .and_then(commit_time),
-            },
+            consent: OperatorAcceptedDamage::of_replica(given, applied),
             hold: replica.hold,
         }
     }

@@ -52,6 +52,15 @@ pub(crate) struct OperatorAcceptedDamage {
 }
 
 impl OperatorAcceptedDamage {
+    /// Returns what was accepted for a replica alone.
+    pub(crate) fn of_replica(given: Option<StoreItemCounts>, applied: Option<Timestamp>) -> Self {
+        Self {
+            resumed: None,
+            given,
+            applied,
+        }
+    }
+
     pub(crate) fn given_at(&self) -> Option<Timestamp> {
         self.given.as_ref().map(|given| given.at)
     }

@@ -84,17 +84,12 @@ pub(crate) async fn pending(
     let Some(threshold) = pipeline.backup.as_ref().and(own_brake(pipeline)) else {
         return Ok(None);
     };
-    let accepted = resumed(&StateDir::new(&config.state_dir, &pipeline.name));
-    damage_scanner::first_hold(
-        log.clone(),
-        damage_scanner::rules_of(pipeline, threshold)?,
-        accepted,
-        damage_scanner::OperatorAcceptedDamage {
-            resumed: accepted,
-            ..Default::default()
-        },
-    )
-    .await
+    let rules = damage_scanner::rules_of(pipeline, threshold)?;
+    let consent = damage_scanner::OperatorAcceptedDamage {
+        resumed: resumed(&StateDir::new(&config.state_dir, &pipeline.name)),
+        ..Default::default()
+    };
+    damage_scanner::first_hold(log.clone(), rules, None, consent).await
 }
 
 /// Returns the disaster that waits for an operator in the history of a pipeline that has no replica.

@@ -347,7 +347,6 @@ impl PipelineVerdictInput<'_> {
     fn replication(&self) -> Option<ProtectionConcern> {
         let view = self.view;
         let found = |kind, what: &str, remedy| Some(self.concern(kind, what, [remedy]));
-        let diagnose = || RemedyCommand::new("Find the cause", "driftless check");
 
         match view.state {
             PipelineState::Promoted => Some(self.no_replica()),
@@ -414,10 +413,7 @@ impl PipelineVerdictInput<'_> {
         let (what, remedies) = match (primary, damage) {
             (Some(primary), _) if self.has_failed() => (
                 "The primary cannot be read, and has no replica.".to_owned(),
-                vec![
-                    RemedyCommand::new("Find the cause", "driftless check"),
-                    restore("It is lost for good", primary.other()),
-                ],
+                vec![diagnose(), restore("It is lost for good", primary.other())],
             ),
             (Some(primary), Some(damage)) => (
                 format!("The primary has no replica, and looks damaged: {damage}."),
@@ -456,7 +452,6 @@ impl PipelineVerdictInput<'_> {
     /// The same for a complete replica that this process keeps up to date.
     fn following(&self) -> Option<ProtectionConcern> {
         let view = self.view;
-        let diagnose = [RemedyCommand::new("Find the cause", "driftless check")];
 
         if self.lacks_cluster() {
             let what = match self.safeguards.unfit {
@@ -498,7 +493,7 @@ impl PipelineVerdictInput<'_> {
         });
         if needs_person || self.has_failed() {
             let what = "Replication has met a problem.";
-            return Some(self.concern(ConcernKind::Problem, what, diagnose));
+            return Some(self.concern(ConcernKind::Problem, what, [diagnose()]));
         }
 
         (!view.consistent || view.lag_seconds.is_none()).then(|| {
@@ -593,4 +588,8 @@ pub(crate) const LOOK: &str = "driftless status";
 
 fn look() -> RemedyCommand {
     RemedyCommand::new("See more", LOOK)
+}
+
+fn diagnose() -> RemedyCommand {
+    RemedyCommand::new("Find the cause", "driftless check")
 }

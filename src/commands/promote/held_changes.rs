@@ -227,11 +227,10 @@ impl PromotionCandidate {
         if self.applied < Some(earlier.at) && !self.options.accept_held {
             let policy =
                 damage_policy(&*earlier.scratch.pipeline.src, &self.slices[0].brake_kinds)?;
-            let consent = damage_scanner::OperatorAcceptedDamage {
-                resumed: None,
-                given: self.consent.clone(),
-                applied: self.applied,
-            };
+            let consent = damage_scanner::OperatorAcceptedDamage::of_replica(
+                self.consent.clone(),
+                self.applied,
+            );
 
             let found = damage_scanner::first_hold(
                 earlier.log.clone(),
@@ -307,7 +306,7 @@ impl PromotionCandidate {
 
         if let Ok(log) = ReadOnlyJournal::of(config, pipeline) {
             let accepted = shipped.and_then(|brake| brake.accepted);
-            let passed = accepted.max(resumed).max(self.judged_until);
+            let passed = accepted.max(self.judged_until);
             let rules = damage_scanner::rules_of(&pipeline.to_any(), threshold)?;
             match damage_scanner::disasters(log, rules, passed, consent).await {
                 Ok(disasters) => found.extend(disasters),
