@@ -43,6 +43,11 @@ fn leave_the_schema_to_the_operator(site: &TestSite) {
 }
 
 fn dump(db: &PgDb) -> String {
+    try_dump(db).unwrap()
+}
+
+/// Returns the schema, or what `pg_dump` says. That fails if a table is renamed between its listing and its lock.
+fn try_dump(db: &PgDb) -> Result<String, String> {
     let options = [
         "--schema-only",
         "--no-publications",
@@ -53,16 +58,15 @@ fn dump(db: &PgDb) -> String {
         .args(options)
         .output()
         .unwrap();
-    assert!(dumped.status.success());
+    if !dumped.status.success() {
+        return Err(String::from_utf8_lossy(&dumped.stderr).into_owned());
+    }
+
     // A server prints the constraint of `kind` in another way once it has read its own words.
     let is_stable =
         |line: &&str| !line.starts_with('\\') && !line.contains("CONSTRAINT customer_kind_check");
-    str::from_utf8(&dumped.stdout)
-        .unwrap()
-        .lines()
-        .filter(is_stable)
-        .collect::<Vec<_>>()
-        .join("\n")
+    let lines = str::from_utf8(&dumped.stdout).unwrap().lines();
+    Ok(Vec::from_iter(lines.filter(is_stable)).join("\n"))
 }
 
 #[test]
@@ -170,7 +174,7 @@ fn additions_are_followed_and_other_migrations_come_with_their_statements() {
     ] {
         site.until_caught_up(PATIENCE);
         source.run(addition);
-        site.wait(addition, PATIENCE, || dump(sink) == dump(source));
+        site.wait(addition, PATIENCE, || try_dump(sink) == Ok(dump(source)));
         until_alike(route, "select tableoid::regclass, * from sale order by id");
     }
     source.run(
