@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # P9: proves that no secret leaks. Runs every test with full logs (-vvv) and keeps them. The tests plant secrets in
 # keys, values, passwords and connection strings. This script then searches for them, with `strings`, in
-#   all output of the program and the library,
+#   all output of the program and the library, except what `--with-secrets` and `init --reverse` are asked to print,
 #   the pages of the program (/metrics, /status.json, /readyz),
 #   the logs of the PostgreSQL servers.
 # The long tier with its small sizes is enough: a leak does not depend on a size.
@@ -17,18 +17,26 @@ trap 'rm -rf "$work"' EXIT
 # base64, where it has three forms. Connection strings are found by their shape. Each test also searches its own output
 # for the same (crates/testkit/src/secrets.rs).
 any_case='planted-|706c616e7465642d|112, ?108, ?97, ?110, ?116, ?101, ?100, ?45'
-any_case+='|postgres(ql)?://[^[:space:]]'
-any_case+='|(^|[^a-z_])(host|hostaddr|port|user|dbname|password)=[^[:space:]]+[[:space:]]+(host|hostaddr|port|user|dbname|password|passfile|sslmode)='
+connection='postgres(ql)?://[^[:space:],]'
+connection+='|(^|[^a-z_])(host|hostaddr|port|user|dbname|password)=[^[:space:]]+[[:space:]]+(host|hostaddr|port|user|dbname|password|passfile|sslmode)='
 this_case='cGxhbnRlZC|BsYW50ZWQt|wbGFudGVkL|PRIVATE KEY'
 # A planted word that is no secret. Logs and pages must contain it: this proves that the search covers them.
 canary='planted-canary'
 # An example in a message of driftless.
 example='postgresql://user@host/database'
 
+# A receipt tells the operator the settings for teleport.yaml. They may have a connection string, but no planted secret.
+receipt='^[^ ]*: ( +|\{"event":"(receipt|steps|done)")'
+setting='(conn_string|audit_events_uri)\\?"?: ?(\[[^]]*\]|\\?"[^"]*")'
+
 # leaks FOLDER: prints each line that contains a secret, after the name of its file.
 leaks() {
   find "$1" -type f -exec strings -f {} + | sed "s/$canary//g; s|$example||g" >"$work/strings"
-  { grep -aiE -e "$any_case" "$work/strings" || true; grep -aE -e "$this_case" "$work/strings" || true; } | sort -u
+  {
+    grep -aiE -e "$any_case" "$work/strings" || true
+    grep -aE -e "$this_case" "$work/strings" || true
+    sed -E "/$receipt/s/$setting//g" "$work/strings" | grep -aiE -e "$connection" || true
+  } | sort -u
 }
 
 # First, check that the search finds each form.
@@ -36,6 +44,7 @@ mkdir "$work/spellings"
 printf '%s\n' 'a Planted-word' '\x2F706C616E7465642D31' '[1, 112, 108, 97, 110, 116, 101, 100, 45]' \
   "$(printf '/planted-1' | base64)" "$(printf '..planted-1' | base64)" "$(printf '.planted-1' | base64)" \
   'of postgresql://u@h/d' 'of user=u dbname=d' 'of (HOST=h sslmode=prefer)' 'BEGIN PRIVATE KEY' "$canary planted-2" \
+  'ERROR conn_string: "user=u dbname=d"' '  conn_string: "user=u password=planted-3"' \
   >"$work/spellings/each"
 found=$(leaks "$work/spellings" | wc -l)
 written=$(wc -l <"$work/spellings/each")

@@ -324,12 +324,13 @@ impl StatusServer {
     /// Answers requests until `stop` is cancelled, and then closes all open connections.
     pub(crate) async fn serve(self, dashboard: Arc<DashboardData>, stop: CancellationToken) {
         let mut router = router(Arc::clone(&dashboard));
-        if self
-            .address()
-            .is_some_and(|address| address.ip().is_loopback())
-        {
-            router = router.layer(middleware::map_request(refuse_other_hosts));
+        if let Some(address) = self.address() {
+            tracing::debug!(listen = %address, "serving metrics and status");
+            if address.ip().is_loopback() {
+                router = router.layer(middleware::map_request(refuse_other_hosts));
+            }
         }
+
         let serving = serve(|| self.listener.accept(), router, &stop);
         tokio::select! {
             () = serving => {}

@@ -253,11 +253,7 @@ impl PostgresServer {
         let data = folder.join("data");
         let log = crate::test_size::kept_logs().map_or(folder.join("log"), kept);
         new_cluster(&data);
-        let server = Self::serve(bin_dir(), data, log, settings);
-        if crate::test_size::kept_logs().is_some() {
-            server.sing();
-        }
-        server
+        Self::serve(bin_dir(), data, log, settings)
     }
 
     fn serve(bin: PathBuf, data: PathBuf, log: PathBuf, settings: &[&str]) -> Self {
@@ -269,6 +265,9 @@ impl PostgresServer {
         };
         server.spawn(settings);
         server.wait_ready();
+        if crate::test_size::kept_logs().is_some() {
+            server.sing();
+        }
         server
     }
 

@@ -5,13 +5,13 @@
 //! for leaked secrets covers the most verbose output.
 
 use std::fs::File;
-use std::io::{Read as _, Write as _};
+use std::io::{BufRead as _, BufReader, Read as _, Seek as _, SeekFrom, Write as _};
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
@@ -23,6 +23,8 @@ use crate::{secrets, test_size, timing};
 /// A folder with a configuration and a state directory, for one pipeline or several.
 pub struct TestSite {
     folder: tempfile::TempDir,
+    /// Differs between the sites of one test program.
+    number: u32,
     log: PathBuf,
     /// Whether the program logs everything and its pages are saved.
     watched: bool,
@@ -51,26 +53,35 @@ pub struct RunningProgram {
 
 /// Polls a program's pages and saves each change.
 struct PagePoller {
-    address: SocketAddr,
-    file: PathBuf,
+    pages: Arc<ServedPages>,
     stop: Arc<AtomicBool>,
     reader: Option<JoinHandle<()>>,
 }
 
-/// The environment variable that tells a watched program where to listen.
-const LISTEN: &str = "DRIFTLESS_TEST_LISTEN";
+/// The pages of one program, which logs their address after the offset `log_start`.
+struct ServedPages {
+    log: PathBuf,
+    log_start: usize,
+    address: OnceLock<SocketAddr>,
+    /// Where they are saved.
+    file: PathBuf,
+}
 
 impl TestSite {
     /// Creates a site with this configuration. Adds `state_dir`, and `listen: false` unless the text has
     /// its own `listen:`.
     pub fn new(name: &str, yaml: &str) -> Self {
+        static COUNT: AtomicU32 = AtomicU32::new(0);
+
         let folder = tempfile::tempdir().unwrap();
-        let file = format!("driftless-{name}-{}.log", std::process::id());
+        let number = COUNT.fetch_add(1, Ordering::Relaxed);
+        let file = format!("driftless-{name}-{}-{number}.log", std::process::id());
         let kept = test_size::kept_logs();
         let watched = kept.is_some();
         let log = kept.unwrap_or_else(|| folder.path().to_owned()).join(file);
         let site = Self {
             folder,
+            number,
             log,
             watched,
             within: Vec::new(),
@@ -96,7 +107,7 @@ impl TestSite {
         let state = self.folder.path().join("state");
         let listen = match (yaml.contains("listen:"), self.watched) {
             (true, _) => String::new(),
-            (false, true) => format!("listen: \"${{{LISTEN}}}\"\n"),
+            (false, true) => format!("listen: {}:0\n", self.own_loopback()),
             (false, false) => "listen: false\n".to_owned(),
         };
         std::fs::write(
@@ -146,7 +157,7 @@ impl TestSite {
         let mut command = Command::new(words.next().unwrap());
         command.args(words).args(verb.split(' ')).args(options);
         if self.watched {
-            command.arg("-vvv").env(LISTEN, "127.0.0.1:0");
+            command.arg("-vvv");
         }
         command.env(
             driftless_core::timing_settings::VARIABLE,
@@ -169,23 +180,11 @@ impl TestSite {
         std::fs::read_to_string(self.pages_file()).unwrap_or_default()
     }
 
-    /// The address on which the next program listens: the configured one, or else a unique one, so that concurrent
-    /// programs do not collide.
-    fn listens(&self) -> Option<SocketAddr> {
-        static COUNT: AtomicU32 = AtomicU32::new(0);
-        let text = std::fs::read_to_string(self.config()).unwrap_or_default();
-        let named = text
-            .lines()
-            .find_map(|line| line.strip_prefix("listen:"))?
-            .trim();
-        if !named.contains(LISTEN) {
-            return named.parse().ok();
-        }
-        let run = std::process::id() % 250;
-        let n = COUNT.fetch_add(1, Ordering::Relaxed);
-        let address =
-            [127, 1 + run, 1 + n / 250 % 250, 1 + n % 250].map(|part| u8::try_from(part).unwrap());
-        Some(SocketAddr::from((Ipv4Addr::from(address), 9464)))
+    /// A loopback address of this site alone, so that a poller which outlives its program meets no other test's server.
+    fn own_loopback(&self) -> Ipv4Addr {
+        let parts = [std::process::id(), self.number / 250, self.number];
+        let [run, high, low] = parts.map(|part| u8::try_from(1 + part % 250).unwrap());
+        Ipv4Addr::new(127, run, high, low)
     }
 
     /// Returns the URI of the folder that [`TestSite::backup`] names.
@@ -266,17 +265,20 @@ impl TestSite {
 
     /// Starts any [`TestSite::command`], and returns while it runs.
     pub fn spawn(&self, mut command: Command) -> RunningProgram {
-        let listens = self.listens().filter(|_| self.watched);
-        if let Some(address) = listens {
-            command.env(LISTEN, address.to_string());
-        }
         command.stdout(self.log_file()).stderr(self.log_file());
         let log_start = std::fs::metadata(&self.log).unwrap().len() as usize;
         let child = command.spawn().unwrap();
         RunningProgram {
             child,
             log_start,
-            pages: listens.map(|address| PagePoller::read(address, self.pages_file())),
+            pages: self.watched.then(|| {
+                PagePoller::start(ServedPages {
+                    log: self.log.clone(),
+                    log_start,
+                    address: OnceLock::new(),
+                    file: self.pages_file(),
+                })
+            }),
         }
     }
 
@@ -291,10 +293,15 @@ impl TestSite {
     /// The same without the configuration.
     pub fn run_alone(&self, verb: &str, options: &[&str]) -> CommandOutput {
         let output = self.command_alone(verb, options).output().unwrap();
+
+        // These ask for secrets: for values, or for the configuration with the passwords that its file has.
+        let prints_secrets = options.contains(&"--with-secrets") || verb == "init --reverse";
         let mut log = self.log_file();
-        log.write_all(&output.stdout)
-            .and_then(|()| log.write_all(&output.stderr))
-            .unwrap();
+        if !(prints_secrets && test_size::kept_logs().is_some()) {
+            log.write_all(&output.stdout).unwrap();
+        }
+        log.write_all(&output.stderr).unwrap();
+
         CommandOutput {
             code: output.status.code(),
             stdout: String::from_utf8_lossy(&output.stdout).into_owned(),
@@ -519,8 +526,8 @@ impl RunningProgram {
 
     /// Sends SIGTERM and waits until the process ends.
     pub fn stop(self, patience: Duration) -> ExitStatus {
-        if let Some(pages) = &self.pages {
-            PagePoller::keep(pages.address, &pages.file, &mut Default::default());
+        if let Some(poller) = &self.pages {
+            poller.pages.save(&mut Default::default());
         }
         self.tell_to_stop();
         self.ended(patience)
@@ -538,34 +545,58 @@ impl RunningProgram {
 }
 
 impl PagePoller {
-    const PATHS: [&str; 4] = ["/metrics", "/status.json", "/readyz", "/livez"];
-
-    fn read(address: SocketAddr, file: PathBuf) -> Self {
+    fn start(pages: ServedPages) -> Self {
+        let pages = Arc::new(pages);
         let stop = Arc::new(AtomicBool::new(false));
+
+        let polled = Arc::clone(&pages);
         let told = Arc::clone(&stop);
-        let path = file.clone();
         let reader = std::thread::spawn(move || {
             let mut last = [const { String::new() }; 4];
             while !told.load(Ordering::Relaxed) {
-                Self::keep(address, &path, &mut last);
+                polled.save(&mut last);
                 std::thread::park_timeout(Duration::from_millis(200));
             }
         });
         Self {
-            address,
-            file,
+            pages,
             stop,
             reader: Some(reader),
         }
     }
+}
 
-    /// Saves those pages that have changed since the last time.
-    fn keep(address: SocketAddr, file: &Path, last: &mut [String; 4]) {
+impl ServedPages {
+    const PATHS: [&str; 4] = ["/metrics", "/status.json", "/readyz", "/livez"];
+
+    /// Returns `None` until the program listens.
+    fn address(&self) -> Option<SocketAddr> {
+        if let Some(address) = self.address.get() {
+            return Some(*address);
+        }
+
+        let mut log = File::open(&self.log).ok()?;
+        log.seek(SeekFrom::Start(self.log_start as u64)).ok()?;
+        let address = BufReader::new(log)
+            .lines()
+            .map_while(Result::ok)
+            .find_map(|line| {
+                let (_, address) = line.split_once("serving metrics and status listen=")?;
+                address.parse().ok()
+            })?;
+        Some(*self.address.get_or_init(|| address))
+    }
+
+    /// Saves those pages that have changed since the `last` time.
+    fn save(&self, last: &mut [String; 4]) {
+        let Some(address) = self.address() else {
+            return;
+        };
         for (path, last) in Self::PATHS.into_iter().zip(last) {
             let Some(page) = get(address, path).filter(|page| page != last) else {
                 continue;
             };
-            secrets::appended(file)
+            secrets::appended(&self.file)
                 .write_all(format!("GET {path}\n{page}\n").as_bytes())
                 .unwrap();
             *last = page;

@@ -812,10 +812,18 @@ fn the_configuration_may_be_named_anywhere_and_the_output_is_short() {
 
     let dst = "{ type: postgresql, conn_string: 'postgresql://u@db.invalid/x?sslmode=verify-full&sslrootcert=system' }";
     site.configure(&format!("src: {src}\ndst: {dst}"));
-    assert_eq!(
-        ["check", "check -v"].map(|verb| site.run(verb, &[]).stdout.contains("note:")),
-        [false, true]
-    );
+    // Where logs are kept, the site's own commands are always verbose.
+    let has_notes = |options: &[&str]| {
+        let mut check = Command::new(driftless_testkit::paths::program());
+        check
+            .arg("check")
+            .arg("-c")
+            .arg(site.config())
+            .args(options);
+        String::from_utf8_lossy(&check.output().unwrap().stdout).contains("note:")
+    };
+    assert!(!has_notes(&[]));
+    assert!(has_notes(&["-v"]));
     assert!(!site.run("check -v", &[]).stdout.contains("is encrypted"));
     site.configure(&format!(
         "src: {src}\ndst: {}",

@@ -673,7 +673,9 @@ fn a_rewind_of_an_outdated_replica_keeps_the_history_that_it_came_from() {
 
     let running = follow();
     site.wait("the history has begun", PATIENCE, || {
-        site.run("show", &["/cluster_configuration/name"]).code == Some(0)
+        // Not through `run`: the value is planted, and must stay out of the log.
+        let mut show = site.command("show", &["/cluster_configuration/name"]);
+        show.output().unwrap().status.success()
     });
     let [first, second, _] = ["one", "two", "three"].map(|name| {
         source.set(&format!("/roles/{name}/params"), r#"{"kind":"role"}"#);

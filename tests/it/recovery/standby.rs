@@ -582,8 +582,9 @@ fn a_second_pod_keeps_a_held_lock_and_the_first_undoes_against_the_new_primary()
         &format!("name: pods\nsrc: {}\ndst: {}", source.yaml(), sink.yaml()),
     );
     let passive = second.start("run", &[]);
-    second.until("it stands by", PATIENCE, |status| {
-        status["state"] == "passive"
+    second.wait("it stands by", PATIENCE, || {
+        let own = second.ask_control_socket();
+        own.is_some_and(|status| status["state"] == "passive")
     });
     assert_eq!(second.status()["state"], "held");
     passive.kill();

@@ -100,11 +100,8 @@ fn forged_moved_and_replayed_records_are_counted_and_reach_no_replica() {
         let chain = KafkaFixture::with(shared(), "forged", key);
         let listen = format!("127.0.0.1:{}", port::free());
         let config = std::fs::read_to_string(chain.applier.config()).unwrap();
-        std::fs::write(
-            chain.applier.config(),
-            config.replace("listen: false", &format!("listen: {listen}")),
-        )
-        .unwrap();
+        let (sides, _) = config.split_once("state_dir").unwrap();
+        chain.applier.configure(&format!("{sides}listen: {listen}"));
         chain
             .source
             .put(&item("/tokens/planted-token", b"planted-value"));
