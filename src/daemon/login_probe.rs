@@ -1,4 +1,4 @@
-//! Logs in anew on each side, twice a minute.
+//! Logs in anew on each side, twice a minute, and at the source also before a resync.
 //!
 //! Open connections outlive a changed password, and stay with a server that has lost its name. A pipeline on them would
 //! look healthy while it follows a server that nobody writes to, or until the restart that it cannot survive.
@@ -31,7 +31,10 @@ impl LoginProbedEndpoint {
     ) -> Infallible {
         let side = self.side;
         let mut confirmed: UnixMicros = wall_clock();
+        let mut requests = (side == PipelineSide::Source).then(|| status.engine().login_requests());
+        let mut next_request = None;
         loop {
+            let request = next_request.take();
             let begun = wall_clock();
             let mut login = self.inspector.log_in();
             let answer = match timeout(timing.limits.request, &mut login).await {
@@ -54,6 +57,8 @@ impl LoginProbedEndpoint {
                 }) => {
                     self.show(status, LoginProbeStatus::Moved);
                     local.limit_complete(confirmed);
+                    drop(request);
+                    drop(requests);
                     return std::future::pending().await;
                 }
                 Ok(NewConnectionProbe { problem, .. }) => {
@@ -72,7 +77,13 @@ impl LoginProbedEndpoint {
                     timing.periods.retry
                 }
             };
-            sleep(pause).await;
+            drop(request);
+
+            let asked = async { requests.as_mut()?.recv().await };
+            next_request = tokio::select! {
+                Some(request) = asked => Some(request),
+                () = sleep(pause) => None,
+            };
         }
     }
 

@@ -12,6 +12,7 @@ use driftless_core::endpoint::PipelineSide;
 use driftless_core::model::{BrakeHold, Checkpoint, UnixMicros};
 use driftless_core::source::{CaptureMethod, CompletenessEvidence, PollingCaptureProfile};
 use parking_lot::{Mutex, MutexGuard};
+use tokio::sync::{mpsc, oneshot};
 
 use crate::diff::fork_point_search::RecentChangeLog;
 use crate::diff::rollback_loss::SourceFork;
@@ -312,6 +313,14 @@ struct EngineStatusState {
     recent_changes: Mutex<RecentChangeLog>,
     harmless_fork: Mutex<Option<SourceFork>>,
     has_worked: Mutex<bool>,
+    /// Leads to whoever logs in anew at the source, if anybody does.
+    login_requests: Mutex<Option<mpsc::Sender<LoginRequest>>>,
+}
+
+/// Asks for a fresh login at the source, out of turn. Drop it when the result is [noted](EngineStatusHandle::note_login).
+#[derive(Debug)]
+pub struct LoginRequest {
+    _answered: oneshot::Sender<()>,
 }
 
 /// What a request does. A sink that is locked or full still answers reads.
@@ -374,6 +383,25 @@ impl EngineStatusHandle {
             PipelineSide::Sink => &mut status.sink_login,
         };
         std::mem::replace(known, login)
+    }
+
+    /// Returns the engine's requests for a fresh login at the source. It waits for each, while the receiver lives.
+    pub fn login_requests(&self) -> mpsc::Receiver<LoginRequest> {
+        let (sender, receiver) = mpsc::channel(1);
+        *self.0.login_requests.lock() = Some(sender);
+        receiver
+    }
+
+    /// Returns the result of a login at the source that begins now; or the last one, if nobody takes such requests.
+    pub(crate) async fn fresh_source_login(&self) -> LoginProbeStatus {
+        let requests = self.0.login_requests.lock().clone();
+        let (_answered, answer) = oneshot::channel();
+        if let Some(requests) = requests
+            && requests.send(LoginRequest { _answered }).await.is_ok()
+        {
+            drop(answer.await);
+        }
+        self.lock().source_login.clone()
     }
 
     /// Notes the alarm that the sink has `recorded`. Does nothing if a lane has raised one since `before`, the status

@@ -22,7 +22,7 @@ use tokio::sync::mpsc;
 
 use crate::claimed_lanes::{ClaimedLanes, PREPARE, SETTLE, TABLES};
 use crate::diff::rollback_loss::RollbackLoss;
-use crate::engine_status::PipelinePhase;
+use crate::engine_status::{LoginProbeStatus, PipelinePhase};
 use crate::flow::redundant_delete_filter::RedundantDeleteFilter;
 use crate::phase::copy_once::{self, CopyOutcome};
 use crate::phase::follow_changes::FollowEndReason;
@@ -393,6 +393,15 @@ async fn check_resync(
     lanes: &[Checkpoint],
     is_requested: bool,
 ) -> Result<Option<BrakeHold>> {
+    // A name that moves causes a gap. A resync through the open connections would copy the old server again, and end
+    // the recent changes, which alone show that the new one has lost nothing.
+    let login = claimed.pipeline.status.fresh_source_login();
+    if waiting("a new login at the source", login).await == LoginProbeStatus::Moved {
+        return Err(Error::transient(
+            "cannot resync: the source has restarted, or its name has moved",
+        ));
+    }
+
     let fact = preflight::untrusted_source(claimed.pipeline).await?;
     let mut hold = brake_hold::on_harm(claimed, lanes, fact, !is_requested)?;
     let pipeline = claimed.pipeline;

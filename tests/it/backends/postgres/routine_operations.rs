@@ -154,6 +154,33 @@ fn a_moved_name_is_followed_within_a_minute_while_the_old_server_lives() {
 }
 
 #[test]
+#[ignore = "make test-long"]
+fn the_gap_that_a_moved_name_causes_is_closed_with_the_new_server() {
+    let (site, [(blue, name), (replica, _)]) = behind_names("gap_of_move");
+    let _running = site.start("run", &[]);
+    site.until_caught_up(PATIENCE);
+    blue.put(&item("/nodes/default/witness", &json!({"kind": "node"})));
+    site.until_caught_up(PATIENCE);
+
+    // Only the stream connects anew.
+    move_to_copy(&blue, &name).put(&item("/apps/later", &json!({"kind": "app"})));
+    blue.run(
+        "select pg_terminate_backend(active_pid) from pg_replication_slots where database = current_database()",
+    );
+
+    site.wait("the resync ends", PATIENCE, || {
+        assert!(!site.log().contains("the brake holds"), "{}", site.log());
+        site.log().contains("compared both sides")
+    });
+    let log = site.log();
+    let (before, _) = log.split_once("compared both sides").unwrap();
+    assert!(before.contains("its name has moved; reconnecting"), "{log}");
+    site.wait("the edit arrives", PATIENCE, || {
+        has_key(&replica, "/apps/later")
+    });
+}
+
+#[test]
 fn a_changed_password_is_noticed_while_sessions_live_and_may_have_any_character() {
     let replica = PgDb::empty(postgres::secondary(), "odd_password");
     let role = &replica.name;
