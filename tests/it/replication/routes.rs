@@ -177,10 +177,14 @@ fn a_copy_that_keeps_up_with_a_busy_source_is_shown_as_following() {
         status["changes"].as_u64() > Some(100)
     });
     let mut followed = BTreeSet::new();
-    site.until(
+    site.wait(
         "the state is `following` after four heads in a row",
         PATIENCE,
-        |status| {
+        || {
+            // The command `status` may take longer than a head lasts.
+            let Some(status) = site.ask_control_socket() else {
+                return false;
+            };
             let head = status["heads"].as_u64().unwrap();
             followed.extend((status["state"] == "following").then_some(head));
             followed.range(head.saturating_sub(3)..).count() == 4
