@@ -39,13 +39,14 @@ const USUAL_BACKENDS: &str =
     "sqlite,sqlite,sqlite,sqlite,sqlite,postgresql,postgresql,etcd,etcd,dynamodb";
 
 /// Sequences that have failed once, and that few seeds draw. A whole run begins with them.
-const REGRESSIONS: [&str; 6] = [
+const REGRESSIONS: [&str; 7] = [
     "dynamodb,dynamodb promote-source-lost failback revert promote roll-back-primary promote",
     "sqlite,sqlite,logs rename",
     "sqlite,sqlite server-on-replica",
     "sqlite,sqlite server-was-on-replica",
     "sqlite,sqlite purge-twice",
     "sqlite,sqlite hand-over",
+    "dynamodb,postgresql move-name:src protect move-name:src protect move-name:src protect",
 ];
 
 /// The variables that docs/how-to/develop.md describes, except for those that choose the sequences.
