@@ -28,7 +28,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::cluster_members::{BackupMemberShipper, BackupShippingTarget};
 use super::damage_decision::{DamageCheckedRange, DamageReportSource, ReplicaBrakeState};
-use super::damage_scanner::{DamageReport, JournalDamageScanner, OperatorAcceptedDamage, rules_of};
+use super::damage_scanner::{DamageReport, JournalDamageScanner, rules_of};
 use super::{
     branch_notice, extra_file_backup, hold_notice, own_brake, resumed, site_addresses, threshold,
     uploader,
@@ -120,10 +120,7 @@ impl ContinuousBackup {
         let has_replica = self.pipeline.dst.is_some();
         let stop = CancellationToken::new();
         status.report(|reports| {
-            reports.backup = Some(BackupStatus {
-                has_replica,
-                ..BackupStatus::default()
-            })
+            reports.backup.get_or_insert_default().has_replica = has_replica;
         });
         let stops = stop.clone().drop_guard();
         let shipping = tokio::spawn(async move {
@@ -303,13 +300,9 @@ impl ContinuousBackup {
             .as_ref()
             .and(self.local.complete())
             .and_then(commit_time);
-        let consent = OperatorAcceptedDamage {
-            resumed,
-            given: self.last_consent(replica.as_ref()),
-            applied: applied_earlier,
-        };
+        let given_at = self.last_consent(replica.as_ref()).map(|given| given.at);
         let judgement = self
-            .judge(resumed.max(applied_earlier), consent.until())
+            .judge(resumed.max(applied_earlier), resumed.max(given_at))
             .await?;
         let complete = complete.filter(|_| {
             judgement

@@ -66,7 +66,7 @@ impl OperatorAcceptedDamage {
     }
 
     /// Returns up to when all changes are accepted.
-    pub(crate) fn until(&self) -> Option<Timestamp> {
+    fn until(&self) -> Option<Timestamp> {
         self.resumed.max(self.given_at())
     }
 }

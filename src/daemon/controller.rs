@@ -64,6 +64,8 @@ struct ControllerPlan {
     assignments: Vec<ClusterAssignment>,
     /// Whether no site that could be asked has yet to answer.
     is_confirmed: bool,
+    /// Whether it repeats the last term, in which a pipeline has failed.
+    is_retry: bool,
 }
 
 /// Whom a plan asks.
@@ -185,7 +187,10 @@ impl DaemonController {
         {
             match command_lock::begin_term(&sites.state_dir)? {
                 Some(lock) => locks.push(lock),
-                None => assignment.duty = ControllerDuty::Yield,
+                None => {
+                    assignment.duty = ControllerDuty::Yield;
+                    plan.is_retry = false;
+                }
             }
         }
         let plan = &plan;
@@ -247,6 +252,7 @@ impl DaemonController {
             // The other server may have other records.
             _ if has_moved => Ok(Some(ControllerPlan {
                 is_confirmed: false,
+                is_retry: false,
                 ..plan.clone()
             })),
             (Some(next), _) => next.map(Some),
@@ -314,7 +320,11 @@ impl DaemonController {
                 .statuses
                 .entry(name.to_owned())
                 .or_insert_with(|| LiveStatus::new(name));
-            status.reset();
+            if plan.is_retry {
+                status.reset_for_retry();
+            } else {
+                status.reset();
+            }
             status.clone()
         };
         let pipelines = OpenedPipelines::open(&Arc::new(config), &[], &mut fresh_status)?;
@@ -422,10 +432,14 @@ impl DaemonController {
             }
 
             let next = self.plan(inquiry, Some(plan)).await?;
-            if next.assignments != plan.assignments
-                || retry_at.is_some_and(|at| at <= Instant::now())
-            {
+            if next.assignments != plan.assignments {
                 return Ok(next);
+            }
+            if retry_at.is_some_and(|at| at <= Instant::now()) {
+                return Ok(ControllerPlan {
+                    is_retry: true,
+                    ..next
+                });
             }
             is_confirmed |= next.is_confirmed;
             inquiry = PlanInquiryScope::Sites;
@@ -501,6 +515,7 @@ impl DaemonController {
 
         Ok(ControllerPlan {
             is_confirmed: all.iter().all(|(_, is_confirmed)| *is_confirmed),
+            is_retry: false,
             assignments: all.into_iter().map(|(assignment, _)| assignment).collect(),
         })
     }

@@ -33,6 +33,8 @@ pub(crate) struct MonitorReports {
     pub lone_primary: Option<ConfiguredSite>,
     /// How the schemas of both sides differ in a way that a person must correct.
     pub schema_problem: Option<String>,
+    /// The error that has ended the attempt before this one, if this is a retry.
+    pub retried_error: Option<String>,
 }
 
 /// What is known of a replica of objects.
@@ -87,7 +89,14 @@ impl LiveStatus {
             status.progress = progress;
         }
 
-        if let Some(of_schema) = self.reports.lock().schema_problem.clone() {
+        let reports = self.reports.lock();
+        if status.progress.phase == PipelinePhase::Starting
+            && status.epoch == 0
+            && status.progress.reason.is_none()
+        {
+            status.progress.reason = reports.retried_error.clone().map(StatusReason::Failed);
+        }
+        if let Some(of_schema) = reports.schema_problem.clone() {
             status.progress.problem = Some(match status.progress.problem {
                 Some(other) => format!("{other}; {of_schema}"),
                 None => of_schema,
@@ -144,8 +153,28 @@ impl LiveStatus {
 
     /// Makes this the status of a pipeline that does not run yet. Only the name and the counters stay.
     pub(crate) fn reset(&self) {
+        self.reset_to(MonitorReports::default());
+    }
+
+    /// The same before a retry, which changes nothing that an operator must know: the backup has what it had, and the
+    /// error is shown until the new attempt has got past its start.
+    pub(crate) fn reset_for_retry(&self) {
+        let progress = self.get().progress;
+        let retried_error = match (progress.phase, progress.reason) {
+            (PipelinePhase::Stopped, Some(StatusReason::Failed(error))) => Some(error),
+            _ => None,
+        };
+
+        self.reset_to(MonitorReports {
+            backup: self.reports().backup,
+            retried_error,
+            ..MonitorReports::default()
+        });
+    }
+
+    fn reset_to(&self, reports: MonitorReports) {
+        *self.reports.lock() = reports;
         self.engine.reset();
-        *self.reports.lock() = MonitorReports::default();
 
         if let Some(progress) = &mut *self.progress.lock() {
             *progress = progress.only_counters();
@@ -186,5 +215,26 @@ mod tests {
         assert_eq!(view.changes, 7);
         assert!(!view.consistent);
         assert_eq!(view.objects, None);
+    }
+
+    #[test]
+    fn a_retry_keeps_the_backup_and_shows_the_error_while_it_starts() {
+        let status = LiveStatus::new("cluster-state");
+        let failed = StatusReason::Failed("an auth server runs there".to_owned());
+        let backup = BackupStatus {
+            complete: Some(jiff::Timestamp::UNIX_EPOCH),
+            ..BackupStatus::default()
+        };
+        status.report(|reports| reports.backup = Some(backup.clone()));
+        status.show(PipelinePhase::Stopped, Some(failed.clone()));
+
+        status.reset_for_retry();
+        status.hand_to_engine();
+        assert_eq!(status.get().progress.phase, PipelinePhase::Starting);
+        assert_eq!(status.get().progress.reason, Some(failed));
+        assert_eq!(status.view().backup, Some(backup));
+
+        status.show(PipelinePhase::Following, None);
+        assert_eq!(status.get().progress.reason, None);
     }
 }

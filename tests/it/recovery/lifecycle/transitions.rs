@@ -90,6 +90,9 @@ fn an_auth_server_on_the_replica_stops_no_backup() {
     // The brake would not let a repair remove the last role.
     put(a, &role(ROLES));
     let running = all.run();
+    pod.wait("the backup has begun", PATIENCE, || {
+        pod.log().contains("the backup follows the journal")
+    });
     all.delete_roles();
     held(pod);
 
@@ -100,6 +103,15 @@ fn an_auth_server_on_the_replica_stops_no_backup() {
     ));
     pod.wait("the server is noticed", PATIENCE, || {
         pod.log().contains("runs on it")
+    });
+    // No retry makes the status forget the server or the backup, even for a moment.
+    pod.wait("the pipeline is tried twice more", PATIENCE, || {
+        let status = pod.run("status", &["--check", "--json"]);
+        assert_says(&status, 1, &["auth-b"]);
+        let verdict = &status.json()["verdict"];
+        assert!(!verdict.to_string().contains("backup_behind"), "{verdict}");
+
+        pod.log().matches("so does its history").count() >= 3
     });
     put(a, "/meanwhile");
     let copy = SqliteDb::at(pod.folder().join("copy"));
