@@ -43,7 +43,7 @@ use crate::pipeline_ownership::{self, PipelineOwnership};
 use crate::pitr::journal_inspection::HistoryBound;
 use crate::pitr::restore::{RestoreWriteOptions, restore};
 use crate::pitr::time_resolver::{
-    BackupHistory, JournalHistory, RecoveryTimeOrigin, is_outrun, offer_backup, refuse_outrun,
+    BackupHistory, JournalHistory, RecoveryTimeOrigin, find_outrun, offer_backup, refuse_outrun,
 };
 use crate::recovery::cluster_sites::ClusterSites;
 use crate::recovery::execute::release;
@@ -258,7 +258,8 @@ impl RestoreSource {
     async fn successor_by_history(&self, config: &Config) -> Result<Option<String>> {
         let is_behind = match self.newest_journal(config).await {
             Ok(newest) => {
-                Box::pin(is_outrun(config, &newest.reader, &newest.log, self.chosen)).await?
+                let outrun = find_outrun(config, &newest.reader, &newest.log, self.chosen);
+                Box::pin(outrun).await?.is_some()
             }
             // This machine has not captured the current timeline.
             Err(error) if error.kind() == ErrorKind::Config => true,

@@ -16,7 +16,7 @@ use driftless_core::timing_settings::wall_clock;
 use driftless_journal::JournalReader;
 use driftless_journal::pitr::{RecoveryPoint, last_observed_time};
 use driftless_journal::relay::{CapturePause, blocking};
-use driftless_lifecycle::{TimelineName, TimelineSpan, TimelineTree};
+use driftless_lifecycle::{Timeline, TimelineName, TimelineSpan, TimelineTree};
 use jiff::Timestamp;
 use tokio::time::timeout;
 
@@ -53,11 +53,10 @@ impl<'c> JournalHistory<'c> {
         written: &AnyPipeline,
         chosen: Option<TimelineName>,
     ) -> Result<Self> {
-        let (known, _): (Vec<_>, Vec<_>) = readers_by_timeline(config, written).into_iter().unzip();
         Ok(Self {
             config,
             written: written.clone(),
-            timelines: TimelineTree::new(&known, chosen)?,
+            timelines: TimelineTree::new(&known_timelines(config, written), chosen)?,
         })
     }
 
@@ -95,6 +94,12 @@ impl<'c> JournalHistory<'c> {
     }
 }
 
+/// Returns the timelines of a pipeline that this machine has seen.
+fn known_timelines(config: &Config, written: &AnyPipeline) -> Vec<Timeline> {
+    let readers = readers_by_timeline(config, written).into_iter();
+    readers.map(|(timeline, _)| timeline).collect()
+}
+
 /// A backup, with the keys that decrypt it.
 pub(crate) struct BackupHistory {
     pub backup: BackupConfig,
@@ -130,8 +135,7 @@ impl BackupHistory {
         let claims = head.iter().flat_map(BackupEntryManifest::claims);
         let mut known: Vec<_> = claims.map(|claim| claim.timeline.clone()).collect();
         for writer in writers(config, &backup) {
-            let cached = readers_by_timeline(config, &writer).into_iter();
-            known.extend(cached.map(|(timeline, _)| timeline));
+            known.extend(known_timelines(config, &writer));
         }
         Ok(Self {
             backup,
@@ -428,18 +432,8 @@ pub(crate) async fn refuse_outrun(
     Err(offer_backup(error.about("the cluster has gone on"), reader))
 }
 
-/// Returns whether [`refuse_outrun`] would fail.
-pub(crate) async fn is_outrun(
-    config: &Config,
-    reader: &AnyPipeline,
-    log: &ReadOnlyJournal,
-    chosen: Option<TimelineName>,
-) -> Result<bool> {
-    Ok(find_outrun(config, reader, log, chosen).await?.is_some())
-}
-
 /// Returns the end of `log`, and a later time that another machine has captured.
-async fn find_outrun(
+pub(crate) async fn find_outrun(
     config: &Config,
     reader: &AnyPipeline,
     log: &ReadOnlyJournal,
@@ -457,11 +451,8 @@ async fn find_outrun(
     }
 
     // A passive process waits for one that captures the newest timeline.
-    let is_superseded = readers_by_timeline(config, reader)
-        .iter()
-        .any(|(other, _)| other.id() != own && other.knows(own));
     let local = StateDir::new(&config.state_dir, &reader.name);
-    if (chosen.is_none() || !is_superseded)
+    if (chosen.is_none() || !TimelineTree::is_superseded(&known_timelines(config, reader), own))
         && let Ok(LocalProcessState::Answers(view)) =
             control_socket::status(&local, limits.status).await
         && view.state == PipelineState::Passive
@@ -485,7 +476,7 @@ pub(crate) fn offer_backup(error: Error, reader: &AnyPipeline) -> Error {
 }
 
 /// The last time that a history proves, if it proves any.
-struct LastProvenTime(Option<UnixMicros>);
+pub(crate) struct LastProvenTime(Option<UnixMicros>);
 
 impl LastProvenTime {
     fn refusal(&self, history: &str, time: Timestamp) -> Error {

@@ -92,9 +92,7 @@ impl TimelineTree {
         let is_tip = |id: &TimelineId| match chosen {
             Some(TimelineName::Id(wanted)) => *id == wanted,
             Some(TimelineName::Number(wanted)) => tree.number(*id) == wanted,
-            None => known
-                .iter()
-                .all(|other| other.id() == *id || !other.knows(*id)),
+            None => !Self::is_superseded(known, *id),
         };
         tree.tips = tree.ids().filter(is_tip).collect();
         if tree.tips.is_empty() {
@@ -104,6 +102,13 @@ impl TimelineTree {
                 .into_error());
         }
         Ok(tree)
+    }
+
+    /// Returns whether one of the `known` timelines supersedes the one with this `id`.
+    pub fn is_superseded(known: &[Timeline], id: TimelineId) -> bool {
+        known
+            .iter()
+            .any(|other| other.id() != id && other.knows(id))
     }
 
     /// Returns the spans that lead to the newest state, the oldest first.
