@@ -117,6 +117,13 @@ impl TestSite {
         .unwrap();
     }
 
+    /// Returns the text that was given to [`Self::configure`].
+    pub fn configured(&self) -> String {
+        let written = std::fs::read_to_string(self.config()).unwrap();
+        let (given, _) = written.rsplit_once("\nstate_dir: ").unwrap();
+        given.to_owned()
+    }
+
     /// Sets a command prefix for all programs started from now on, for example of `nsenter`.
     pub fn start_within(&mut self, words: Vec<String>) {
         self.within = words;

@@ -389,8 +389,7 @@ fn a_frozen_applier_is_followed_and_fenced_and_so_is_a_capture() {
 
 /// The same pipeline on another machine.
 fn rival_of(capture: &TestSite) -> TestSite {
-    let config = std::fs::read_to_string(capture.config()).unwrap();
-    TestSite::new("rival", config.split("state_dir").next().unwrap())
+    TestSite::new("rival", &capture.configured())
 }
 
 #[test]

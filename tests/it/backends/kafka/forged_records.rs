@@ -99,9 +99,10 @@ fn forged_moved_and_replayed_records_are_counted_and_reach_no_replica() {
     for key in ["", KEY] {
         let chain = KafkaFixture::with(shared(), "forged", key);
         let listen = format!("127.0.0.1:{}", port::free());
-        let config = std::fs::read_to_string(chain.applier.config()).unwrap();
-        let (sides, _) = config.split_once("state_dir").unwrap();
-        chain.applier.configure(&format!("{sides}listen: {listen}"));
+        let sides = chain.applier.configured();
+        chain
+            .applier
+            .configure(&format!("{sides}\nlisten: {listen}"));
         chain
             .source
             .put(&item("/tokens/planted-token", b"planted-value"));
