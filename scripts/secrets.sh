@@ -14,24 +14,25 @@ chmod 755 "$work"
 trap 'rm -rf "$work"' EXIT
 
 # Every planted secret contains the word `planted-`. It can leak as text, in hexadecimal, as a list of numbers, or in
-# base64, where it has three forms. Connection strings are found by their shape. Each test also searches its own output
-# for the same (crates/testkit/src/secrets.rs).
+# base64, where it has three forms. Connection strings are found by their shape. Each test also searches the log of its
+# own `run` for the same (crates/testkit/src/secrets.rs), which has neither a receipt nor the schemes below.
 any_case='planted-|706c616e7465642d|112, ?108, ?97, ?110, ?116, ?101, ?100, ?45'
-connection='postgres(ql)?://[^[:space:],]'
+connection='postgres(ql)?://[^[:space:]]'
 connection+='|(^|[^a-z_])(host|hostaddr|port|user|dbname|password)=[^[:space:]]+[[:space:]]+(host|hostaddr|port|user|dbname|password|passfile|sslmode)='
 this_case='cGxhbnRlZC|BsYW50ZWQt|wbGFudGVkL|PRIVATE KEY'
 # A planted word that is no secret. Logs and pages must contain it: this proves that the search covers them.
 canary='planted-canary'
-# An example in a message of driftless.
+# An example in a message of driftless, and the schemes that `init` offers.
 example='postgresql://user@host/database'
+schemes='firestore://, postgresql://, etcd://'
 
 # A receipt tells the operator the settings for teleport.yaml. They may have a connection string, but no planted secret.
-receipt='^[^ ]*: ( +|\{"event":"(receipt|steps|done)")'
+receipt='^[^ ]*: ( {7}((change_feed_)?conn_string|audit_events_uri): |\{"event":"(receipt|steps|done)")'
 setting='(conn_string|audit_events_uri)\\?"?: ?(\[[^]]*\]|\\?"[^"]*")'
 
 # leaks FOLDER: prints each line that contains a secret, after the name of its file.
 leaks() {
-  find "$1" -type f -exec strings -f {} + | sed "s/$canary//g; s|$example||g" >"$work/strings"
+  find "$1" -type f -exec strings -f {} + | sed "s/$canary//g; s|$example||g; s|$schemes||g" >"$work/strings"
   {
     grep -aiE -e "$any_case" "$work/strings" || true
     grep -aE -e "$this_case" "$work/strings" || true
@@ -44,7 +45,8 @@ mkdir "$work/spellings"
 printf '%s\n' 'a Planted-word' '\x2F706C616E7465642D31' '[1, 112, 108, 97, 110, 116, 101, 100, 45]' \
   "$(printf '/planted-1' | base64)" "$(printf '..planted-1' | base64)" "$(printf '.planted-1' | base64)" \
   'of postgresql://u@h/d' 'of user=u dbname=d' 'of (HOST=h sslmode=prefer)' 'BEGIN PRIVATE KEY' "$canary planted-2" \
-  'ERROR conn_string: "user=u dbname=d"' '  conn_string: "user=u password=planted-3"' \
+  'ERROR conn_string: "user=u dbname=d"' '       conn_string: "user=u password=planted-3"' \
+  '  conn_string: "user=u dbname=d"' 'of postgresql://,h/d' \
   >"$work/spellings/each"
 found=$(leaks "$work/spellings" | wc -l)
 written=$(wc -l <"$work/spellings/each")
