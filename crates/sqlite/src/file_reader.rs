@@ -38,6 +38,10 @@ use crate::file_watcher::{FileChangeWatcher, FileId, FileSignature, beside};
 /// LIMIT: how many idle connections the reader keeps open. That is enough for a scan and a few lookups at once.
 const KEPT: usize = 4;
 
+/// LIMIT: KiB of pages that a connection caches. A scan reads each page once, and a dozen scans may run at a time, so
+/// SQLite's default of 2 000 would only take memory (P7).
+const CACHE_KIB: i64 = 256;
+
 /// Reads one database file.
 pub(crate) struct SqliteFileReader {
     file: PathBuf,
@@ -208,6 +212,8 @@ impl SqliteFileReader {
             });
             begun.elapsed() < timeout
         }))?;
+
+        connection.pragma_update(None, "cache_size", -CACHE_KIB)?;
         Ok(connection)
     }
 
