@@ -3,6 +3,7 @@
 //! The library returns values and prints nothing. This module prints the values. Only `result_printer.rs` writes to stdout;
 //! logs, progress and errors go to stderr.
 
+mod allocator;
 mod args;
 mod backup_command;
 mod command_receipts;
@@ -63,6 +64,8 @@ const SHUTDOWN: Duration = Duration::from_millis(250);
 
 /// Runs the program: parses the command line, does the work, reports an error, and returns the exit code.
 pub fn main() -> ProgramExitCode {
+    allocator::shorten_purge_delay();
+
     let Cli {
         command, output, ..
     } = match Cli::read() {
@@ -508,6 +511,8 @@ fn read(target: &ConfigArgs, load: fn(&Path) -> Result<Config>) -> Result<Config
 /// Keeps only the pipelines that the user has chosen, becomes the owner of their state, and checks that state.
 fn enter(mut config: Config, target: &ConfigArgs) -> Result<Config> {
     config.select(&target.pipelines)?;
+    allocator::fit_to(config.memory);
+
     // A pipeline may read the journal in the folder of another one.
     let shared: Vec<_> = config
         .sources()

@@ -4,9 +4,14 @@ use driftless_core::error::{Error, Result};
 
 use super::{Config, PipelineConfig};
 
-/// LIMIT: smallest value of `memory` in bytes, and what each pipeline with a journal needs. With less, the fixed costs
-/// (connections, frames) leave no room for changes.
-pub(super) const MIN_MEMORY: u64 = 16 << 20;
+/// LIMIT: smallest value of `memory` in bytes.
+pub(super) const MIN_MEMORY: u64 = PROCESS_OVERHEAD + MIN_BUFFERS;
+/// LIMIT: bytes for the threads, drivers and caches of any process. The 32 MiB that P7 allows beside `memory` are
+/// nearly all taken by the program's code.
+const PROCESS_OVERHEAD: u64 = 24 << 20;
+/// LIMIT: bytes that each pipeline with a journal needs. With less, the fixed costs (connections, frames) leave no room
+/// for changes.
+const MIN_BUFFERS: u64 = 16 << 20;
 /// LIMIT: bytes of the objects that a backup has in flight.
 const BACKUP_MEMORY: u64 = 64 << 20;
 /// LIMIT: bytes for the threads, drivers and journal readers of each such pipeline beyond the first.
@@ -24,14 +29,14 @@ impl Config {
 
         let shared = self
             .memory
-            .saturating_sub(self.reserved_memory())
-            .max(self.memory.min(MIN_MEMORY));
+            .saturating_sub(PROCESS_OVERHEAD + self.reserved_memory())
+            .max(self.memory.min(MIN_BUFFERS));
         usize::try_from(shared / shares.max(1) as u64).unwrap_or(usize::MAX)
     }
 
     /// Raises the default to what the pipelines need. Fails if the value that the file has `chosen` is below that.
     pub(super) fn fit_memory(&mut self, chosen: Option<u64>) -> Result<()> {
-        let needed = self.reserved_memory() + (self.journaled() + self.backups()) * MIN_MEMORY;
+        let needed = self.reserved_memory() + (self.journaled() + self.backups()) * MIN_BUFFERS;
 
         if chosen.is_some() && self.memory < needed {
             let enough = needed + self.object_pipelines.len() as u64 * super::MAX_OBJECT_MEMORY;
@@ -77,14 +82,14 @@ mod tests {
         );
         assert_eq!(
             memory(&file),
-            60,
+            (120 - 24) / 2,
             "a SQLite source is always read through the journal"
         );
         let database = "src: { type: postgresql, conn_string: 'postgresql://h/d' }";
         let alone = format!("  - {{ name: a, {database}, {} }}\n", to("a"));
         assert_eq!(
             memory(&alone.replace("name: a,", "name: a, journal: { enabled: false },")),
-            120,
+            120 - 24,
             "without a journal there is no reader"
         );
         let two = format!(
@@ -93,7 +98,7 @@ mod tests {
         );
         assert_eq!(
             memory(&two),
-            (120 - 16) / 3,
+            (120 - 24 - 16) / 3,
             "both pipelines share one reader"
         );
     }

@@ -303,7 +303,7 @@ fn unknown_keys_and_wrong_types_name_line_and_key() {
             "memory: 10K\n",
             "line 3: `memory` must be a size such as 256MiB, 50GiB or a number of bytes",
         ),
-        ("memory: 1MiB\n", "line 3: `memory` must be at least 16MiB"),
+        ("memory: 1MiB\n", "line 3: `memory` must be at least 40MiB"),
         (
             "memory: {}\n",
             "line 3: `memory` must be a size such as 256MiB, 50GiB or a number of bytes, found a map of keys",
@@ -757,7 +757,7 @@ fn several_pipelines_share_the_settings_of_the_process() {
             "cannot read clone.yaml line 3: unknown key `memry` in `pipelines`; did you mean `memory`?",
         ),
         (
-            "memory: 32MiB\n",
+            "memory: 40MiB\n",
             ", name: a",
             ", name: b, memory: 64MiB",
             "cannot read clone.yaml line 4: `memory` in `pipelines` differs between pipelines, but applies to the whole process; set it once at the top of the file",

@@ -1,14 +1,20 @@
 //! P7 with the least `memory` that a configuration may have.
 
+use std::time::Duration;
+
+use driftless_testkit::boto::simulated;
+use driftless_testkit::etcd::EtcdRelease;
 use driftless_testkit::program::TestSite;
-use driftless_testkit::teleport::PgDb;
+use driftless_testkit::teleport::{PgDb, TeleportItem, items};
 use driftless_testkit::until::PATIENCE;
 use driftless_testkit::{paths, postgres, test_size};
+use serde_json::json;
 
 use crate::support::backup::until_shipped;
 use crate::support::cluster::cluster_items;
 use crate::support::measurement::{CHECKSUM, fill, measure};
 use crate::support::output::assert_says;
+use crate::support::route_side::{ClusterWorkload, RouteSide};
 
 fn compared_at(site: &TestSite, pipeline: usize) -> Option<i64> {
     let record = std::fs::read(site.folder().join(format!("state/p{pipeline}/state.json"))).ok()?;
@@ -94,6 +100,78 @@ fn a_shared_journal_keeps_to_the_least_memory() {
 #[ignore = "make test-long"]
 fn a_backup_keeps_to_the_least_memory() {
     stays_within(96, 1, true);
+}
+
+/// The same for one pipeline between two stores of one kind, with the least `memory` of all.
+fn one_pipeline_stays_within_the_least(kind: &str, source: &RouteSide, replica: &RouteSide) {
+    const MIB: u64 = 40;
+    let sides = format!("name: p0\nsrc: {}\ndst: {}", source.yaml(), replica.yaml());
+    let site = TestSite::new("least-memory", &format!("{sides}\nmemory: {MIB}MiB"));
+    site.timing("first_verify=1s,guard=1s");
+
+    let mut peaks = Vec::new();
+    for work in ["snapshot", "backlog"] {
+        if work == "backlog" {
+            let writer = ClusterWorkload::start(source, Duration::ZERO);
+            std::thread::sleep(Duration::from_secs(test_size::pick(1, 20)));
+            writer.finish();
+        }
+
+        let started = jiff::Timestamp::now().as_microsecond();
+        let running = site.start("run", &[]);
+        site.until_caught_up(PATIENCE);
+        site.wait("the replica is compared", PATIENCE, || {
+            compared_at(&site, 0) > Some(started)
+        });
+
+        peaks.push((work, running.peak_memory() >> 20));
+        assert!(running.stop(PATIENCE).success());
+    }
+    source.assert_in(replica);
+
+    test_size::figure(
+        &format!("memory: {MIB}MiB"),
+        format!("{kind}, peaks in MiB: {peaks:?}"),
+    );
+    assert!(!test_size::full() || peaks.iter().all(|(_, peak)| *peak <= MIB + 32));
+}
+
+fn many_items() -> Vec<TeleportItem> {
+    items(test_size::pick(500, 100_000))
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn sqlite_keeps_to_the_least_memory() {
+    let folder = tempfile::tempdir().unwrap();
+    let source = RouteSide::sqlite(&folder.path().join("src"), Some(&many_items()));
+    let replica = RouteSide::sqlite(&folder.path().join("dst"), None);
+    one_pipeline_stays_within_the_least("sqlite", &source, &replica);
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn postgresql_keeps_to_the_least_memory() {
+    let source = RouteSide::pg(postgres::own("least", &[]), "least", Some(&many_items()));
+    let replica = RouteSide::pg(postgres::secondary(), "least", None);
+    one_pipeline_stays_within_the_least("postgresql", &source, &replica);
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn etcd_keeps_to_the_least_memory() {
+    let source = RouteSide::own_etcd("least-src", EtcdRelease::New, &many_items());
+    let replica = RouteSide::own_etcd("least-dst", EtcdRelease::New, &[]);
+    one_pipeline_stays_within_the_least("etcd", &source, &replica);
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn dynamodb_keeps_to_the_least_memory() {
+    let server = simulated(&json!({}));
+    let source = RouteSide::dynamo(server, "least_src", Some(&many_items()));
+    let replica = RouteSide::dynamo(server, "least_dst", None);
+    one_pipeline_stays_within_the_least("dynamodb", &source, &replica);
 }
 
 /// With large pages, the allocator would round a block of 129 KiB up to 160.

@@ -75,7 +75,7 @@ fn log_files_lose_no_event_whatever_happens_to_them() {
     );
     let half = event(2).to_string();
     source.append("a", 7, &half[..9]);
-    let site = TestSite::new("audit-files", &(source.pipeline(&sink) + "memory: 16MiB"));
+    let site = TestSite::new("audit-files", &(source.pipeline(&sink) + "memory: 40MiB"));
     let expect = |count, gaps: u64| {
         site.until("the gap is noticed", PATIENCE, |status| {
             status["gaps"] == gaps

@@ -113,7 +113,7 @@ impl LargeTransactionFixture {
             false => RouteSide::sqlite(&folder.path().join("src"), Some(&items(500))),
         };
         let sink = RouteSide::pg(postgres::secondary(), "staging", None);
-        let yaml = format!("{}\nmemory: 16MiB", yaml(&source, &sink));
+        let yaml = format!("{}\nmemory: 40MiB", yaml(&source, &sink));
         let first = TestSite::new("staging-first", &yaml);
         let second = TestSite::new("staging-second", &yaml);
         let owner = first.start("run", &[]);

@@ -50,7 +50,7 @@ pub fn killed(
         ""
     };
     let yaml = format!(
-        "name: kills-{stream}\nsrc: {}\ndst: {}\nmemory: 16MiB\nparallel: 4\nlanes: 1\n{brake}",
+        "name: kills-{stream}\nsrc: {}\ndst: {}\nmemory: 40MiB\nparallel: 4\nlanes: 1\n{brake}",
         source.yaml(),
         sink.yaml()
     );

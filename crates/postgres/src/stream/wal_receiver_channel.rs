@@ -15,7 +15,7 @@ use crate::wire::Lsn;
 
 /// Size of a read buffer.
 /// LIMIT: large enough to make hand-overs and system calls cheap, and small compared with `memory`, which is at least
-/// 16 MiB.
+/// 40 MiB.
 pub(crate) const CHUNK: usize = 128 << 10;
 /// Bytes of frames that may be queued for the tail.
 /// LIMIT: four buffers keep both sides busy. A larger frame is still accepted if the queue is empty.

@@ -72,7 +72,7 @@ fn round(
     let way = FaultProxy::to(server.service.port);
     let yaml = |dst: String| {
         format!(
-            "name: {name}\nsrc: {}\ndst: {dst}\nmemory: 16MiB\nlanes: {lanes}\n",
+            "name: {name}\nsrc: {}\ndst: {dst}\nmemory: 40MiB\nlanes: {lanes}\n",
             source.yaml()
         )
     };

@@ -46,7 +46,7 @@ fn data_prepper_7150_spiceai_10582_a_copy_of_thirty_hours_loses_nothing() {
             .source("50ms")
             .replace(" }", &format!(", read_limit: {read_limit} }}"));
         site.configure(&format!(
-            "src: {src}\ndst: {}\nparallel: 1\nmemory: 16MiB\n",
+            "src: {src}\ndst: {}\nparallel: 1\nmemory: 40MiB\n",
             sink.yaml()
         ));
         site.start("run", &[])

@@ -71,7 +71,7 @@ fn a_resync_of_many_pages_does_not_wait_at_each_page() {
     let sink = SqliteDb::at(folder.path().join("dst"));
     // A page has a quarter of a MiB, so both scans together read more than sixty pages.
     let yaml = format!(
-        "src: {}\ndst: {}\nmemory: 16MiB\n",
+        "src: {}\ndst: {}\nmemory: 40MiB\n",
         source.source("2s"),
         sink.yaml()
     );

@@ -140,7 +140,7 @@ impl SeedFixture {
             "journal: { enabled: false }\n"
         };
         let yaml = format!(
-            "src: {}\ndst: {}\nparallel: 2\nmemory: 32MiB\nlanes: {}\n{journal}",
+            "src: {}\ndst: {}\nparallel: 2\nmemory: 56MiB\nlanes: {}\n{journal}",
             source.source("300ms"),
             sink.yaml(),
             if seed.is_multiple_of(4) { 3 } else { 1 },

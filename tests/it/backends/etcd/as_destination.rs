@@ -325,7 +325,7 @@ fn small_transactions_are_atomic_and_oversized_ones_are_counted() {
     let site = site(
         &sink,
         &format!("{{ type: postgresql, conn_string: {:?} }}", source.url()),
-        &format!("memory: 16MiB\nlisten: {listen}"),
+        &format!("memory: 40MiB\nlisten: {listen}"),
     );
     let program = site.start("run", &[]);
     site.until_caught_up(PATIENCE);

@@ -276,7 +276,7 @@ fn fragmented_large_transactions_are_committed_whole() {
         let server = etcd::own(name, release, &[]);
         let source = EtcdDb::create(server, "large", &items(20));
         let yaml = source.yaml();
-        let case = EtcdFollowFixture::with(name, source, &yaml, "memory: 16MiB\n");
+        let case = EtcdFollowFixture::with(name, source, &yaml, "memory: 40MiB\n");
         let write = |round: usize| {
             let large = format!("{round:03}").repeat(66_000);
             let stored = |n: usize| case.source.stored(&format!("/large/{n}"));

@@ -31,7 +31,7 @@ fn site(name: &str, source: &RouteSide, sink: &RouteSide) -> TestSite {
     TestSite::new(
         name,
         &format!(
-            "src: {}\ndst: {}\nmemory: 16MiB\n",
+            "src: {}\ndst: {}\nmemory: 40MiB\n",
             source.yaml(),
             sink.yaml()
         ),

@@ -61,7 +61,7 @@ fn a_destination_that_was_away_learns_from_the_journal_which_table_lacks_changes
 #[ignore = "make test-long"]
 fn a_migration_within_a_large_transaction_loses_no_row() {
     let route @ (source, _, site) =
-        &route_with("journal_large", &format!("{JOURNAL}\nmemory: 32MiB"));
+        &route_with("journal_large", &format!("{JOURNAL}\nmemory: 56MiB"));
     source.run(TABLES);
     let _program = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
