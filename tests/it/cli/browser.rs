@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use driftless_testkit::program::TestSite;
 use driftless_testkit::teleport::PgDb;
+use driftless_testkit::test_size::figure;
 use driftless_testkit::until::PATIENCE;
 use driftless_testkit::{port, postgres};
 use serde_json::{Value, json};
@@ -150,8 +151,11 @@ fn page_says_within_two_seconds_what_would_be_lost() {
     let died = Instant::now();
     let dies = worst(&browser, || died.elapsed().as_secs_f64());
     let (_, verdict) = browser.read();
-    println!(
-        "FIGURE the page's number was wrong by at most {writes:.1} s (writes), {stalls:.1} s (stalls), {dies:.1} s (dies)"
+    figure(
+        "page",
+        format!(
+            "its number was wrong by at most {writes:.1} s (writes), {stalls:.1} s (stalls), {dies:.1} s (dies)"
+        ),
     );
     assert!(
         writes <= 2.0 && stalls <= 2.0 && dies <= 2.0,
