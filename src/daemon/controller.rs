@@ -64,8 +64,6 @@ struct ControllerPlan {
     assignments: Vec<ClusterAssignment>,
     /// Whether no site that could be asked has yet to answer.
     is_confirmed: bool,
-    /// Whether it repeats the last term, in which a pipeline has failed.
-    is_retry: bool,
 }
 
 /// Whom a plan asks.
@@ -86,6 +84,8 @@ pub(crate) struct DaemonController {
     monitor: Arc<ProtectionMonitor>,
     /// How many terms in a row have had a pipeline that failed.
     failed_terms: u32,
+    /// The assignments of the last term, if a pipeline has failed in it. A term with the same ones is a retry.
+    failed_assignments: Option<Vec<ClusterAssignment>>,
     /// By cluster: a failback whose copy needs the operator's options, and why.
     refused_copies: BTreeMap<String, (ReplicationDirection, String)>,
 }
@@ -112,6 +112,7 @@ impl DaemonController {
             monitor: ProtectionMonitor::new(written, roster.subscribe()),
             roster,
             failed_terms: 0,
+            failed_assignments: None,
             refused_copies: BTreeMap::new(),
         })
     }
@@ -187,10 +188,7 @@ impl DaemonController {
         {
             match command_lock::begin_term(&sites.state_dir)? {
                 Some(lock) => locks.push(lock),
-                None => {
-                    assignment.duty = ControllerDuty::Yield;
-                    plan.is_retry = false;
-                }
+                None => assignment.duty = ControllerDuty::Yield,
             }
         }
         let plan = &plan;
@@ -246,13 +244,13 @@ impl DaemonController {
         } else {
             0
         };
+        self.failed_assignments = (has_failure && !has_moved).then(|| plan.assignments.clone());
 
         match (next, ended) {
             (_, ended) if stop.is_cancelled() => ended.map(|()| None),
             // The other server may have other records.
             _ if has_moved => Ok(Some(ControllerPlan {
                 is_confirmed: false,
-                is_retry: false,
                 ..plan.clone()
             })),
             (Some(next), _) => next.map(Some),
@@ -315,12 +313,13 @@ impl DaemonController {
             assignment.is_none()
         });
 
+        let is_retry = self.failed_assignments.as_ref() == Some(&plan.assignments);
         let mut fresh_status = |name: &str| {
             let status = self
                 .statuses
                 .entry(name.to_owned())
                 .or_insert_with(|| LiveStatus::new(name));
-            if plan.is_retry {
+            if is_retry {
                 status.reset_for_retry();
             } else {
                 status.reset();
@@ -432,14 +431,10 @@ impl DaemonController {
             }
 
             let next = self.plan(inquiry, Some(plan)).await?;
-            if next.assignments != plan.assignments {
+            if next.assignments != plan.assignments
+                || retry_at.is_some_and(|at| at <= Instant::now())
+            {
                 return Ok(next);
-            }
-            if retry_at.is_some_and(|at| at <= Instant::now()) {
-                return Ok(ControllerPlan {
-                    is_retry: true,
-                    ..next
-                });
             }
             is_confirmed |= next.is_confirmed;
             inquiry = PlanInquiryScope::Sites;
@@ -515,7 +510,6 @@ impl DaemonController {
 
         Ok(ControllerPlan {
             is_confirmed: all.iter().all(|(_, is_confirmed)| *is_confirmed),
-            is_retry: false,
             assignments: all.into_iter().map(|(assignment, _)| assignment).collect(),
         })
     }
