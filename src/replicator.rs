@@ -358,7 +358,10 @@ impl Replicator {
             ),
         };
         let names = oriented.config.names();
-        let rows: Vec<_> = names.into_iter().zip(&results).map(row).collect();
+        let mut rows: Vec<_> = names.into_iter().zip(&results).map(row).collect();
+        for row in &mut rows {
+            status::add_error_of_process(row, &in_processes);
+        }
 
         let views = ProcessStatus {
             verdict: status::verdict(&self.written, &rows, &in_processes),

@@ -198,6 +198,25 @@ pub(crate) async fn of_pipeline(
     Ok(view)
 }
 
+/// Adds to `row` the error with which its pipeline has failed in a process of this machine, unless it names one.
+///
+/// A retry clears the saved error as it begins, which may be after [`of_pipeline`] has found no socket.
+pub(crate) fn add_error_of_process(row: &mut PipelineStatus, in_processes: &[PipelineStatus]) {
+    let is_error =
+        |reason: &&StatusReason| matches!(reason, StatusReason::Failed(_) | StatusReason::Ended(_));
+    let is_unexplained = row.reasons.contains(&StatusReason::NoProcess)
+        && !row.reasons.iter().any(|reason| is_error(&reason));
+    if !is_unexplained {
+        return;
+    }
+
+    let error = in_processes
+        .iter()
+        .filter(|reported| reported.name == row.name)
+        .find_map(|reported| reported.reasons.iter().find(is_error));
+    row.reasons.extend(error.cloned());
+}
+
 /// Returns the verdict on the `rows` that [`of_pipeline`] and its kin have found.
 ///
 /// What the processes of this machine report comes first, so that the verdict is the one that they show. They also know
@@ -391,6 +410,20 @@ mod tests {
                 },
             )
         }
+    }
+
+    #[test]
+    fn a_pipeline_without_a_socket_shows_the_error_of_its_process_once() {
+        let failed = StatusReason::Failed("an auth server runs there".to_owned());
+        let retrying = |name| PipelineStatus::new(name, PipelineState::Starting, [failed.clone()]);
+        let mut row = PipelineStatus::new("s", PipelineState::Stopped, [StatusReason::NoProcess]);
+
+        add_error_of_process(&mut row, &[retrying("other")]);
+        assert_eq!(*row.reasons, [StatusReason::NoProcess]);
+
+        add_error_of_process(&mut row, &[retrying("s")]);
+        add_error_of_process(&mut row, &[retrying("s")]);
+        assert_eq!(*row.reasons, [StatusReason::NoProcess, failed]);
     }
 
     #[test]

@@ -532,8 +532,6 @@ fn report_end(local: &StateDir, status: &LiveStatus, ended: &Result<()>) {
     let error = ended.as_ref().err().map(Error::to_string);
     if let Some(error) = &error {
         local.save_end_reason(error);
-    } else if status.reports().retried_error.is_some() {
-        local.save_end_reason("");
     }
     status.show(PipelinePhase::Stopped, error.map(StatusReason::Failed));
 }
@@ -609,10 +607,7 @@ async fn run_pipeline(
         Err(error) if error.kind() == ErrorKind::Stopped => return Ok(()),
         Err(error) => return Err(named(error)),
     };
-    // A retry keeps the error until it has got past its start.
-    if status.reports().retried_error.is_none() {
-        route.local.save_end_reason("");
-    }
+    route.local.save_end_reason("");
     source_readers::remove_old_journals(config, &route.pipeline);
     scratch_folder::remove_abandoned(&route.local);
 
@@ -734,17 +729,12 @@ async fn saving_progress<T>(
     let filled = &route.sink.topic;
     let note = async {
         let mut is_noted = false;
-        let mut has_end_reason = status.reports().retried_error.is_some();
         loop {
             if let Some(topic) = applied {
                 status.engine().note_source_delay(topic.delay(wall_clock()));
             }
             tokio::time::sleep(route.timing.periods.tick).await;
             let status = status.get();
-            if has_end_reason && status.progress.phase != PipelinePhase::Starting {
-                route.local.save_end_reason("");
-                has_end_reason = false;
-            }
             if let (Some(complete), true) = (
                 status.complete_in_all(),
                 status.progress.consistent && !status.has_doubtful_login(),

@@ -34,7 +34,7 @@ pub(crate) struct MonitorReports {
     /// How the schemas of both sides differ in a way that a person must correct.
     pub schema_problem: Option<String>,
     /// The error that has ended the attempt before this one, if this is a retry.
-    pub retried_error: Option<String>,
+    retried_error: Option<String>,
 }
 
 /// What is known of a replica of objects.
