@@ -28,7 +28,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::cluster_members::{BackupMemberShipper, BackupShippingTarget};
 use super::damage_decision::{DamageCheckedRange, DamageReportSource, ReplicaBrakeState};
-use super::damage_scanner::{DamageReport, JournalDamageScanner, rules_of};
+use super::damage_scanner::{DamageReport, JournalDamageScanner, OperatorAcceptedDamage, rules_of};
 use super::{
     branch_notice, extra_file_backup, hold_notice, own_brake, resumed, site_addresses, threshold,
     uploader,
@@ -198,14 +198,15 @@ impl ContinuousBackup {
     /// operator has agreed to those up to `accepted`.
     fn judge(
         &self,
-        passed: Option<Timestamp>,
-        accepted: Option<Timestamp>,
+        consent: &OperatorAcceptedDamage,
     ) -> BoxedFuture<'static, Option<DamageCheckResult>> {
         let Some((threshold, (disk, keys))) = threshold(&self.pipeline).zip(self.relay.journal())
         else {
             return Box::pin(async { Ok(None) });
         };
 
+        let passed = consent.resumed.max(consent.applied);
+        let accepted = consent.until();
         let kept = Arc::clone(&self.judge);
         let rules = rules_of(&self.pipeline, threshold);
         Box::pin(blocking("read the journal", move || {
@@ -300,10 +301,12 @@ impl ContinuousBackup {
             .as_ref()
             .and(self.local.complete())
             .and_then(commit_time);
-        let given_at = self.last_consent(replica.as_ref()).map(|given| given.at);
-        let judgement = self
-            .judge(resumed.max(applied_earlier), resumed.max(given_at))
-            .await?;
+        let consent = OperatorAcceptedDamage {
+            resumed,
+            given: self.last_consent(replica.as_ref()),
+            applied: applied_earlier,
+        };
+        let judgement = self.judge(&consent).await?;
         let complete = complete.filter(|_| {
             judgement
                 .as_ref()

@@ -66,7 +66,7 @@ impl OperatorAcceptedDamage {
     }
 
     /// Returns up to when all changes are accepted.
-    fn until(&self) -> Option<Timestamp> {
+    pub(super) fn until(&self) -> Option<Timestamp> {
         self.resumed.max(self.given_at())
     }
 }
