@@ -18,6 +18,13 @@ const BACKUP_MEMORY: u64 = 64 << 20;
 const PIPELINE_OVERHEAD: u64 = 16 << 20;
 
 impl Config {
+    /// Returns one pipeline's part of `memory` in bytes, with its journal and its fixed costs. Backends derive their
+    /// limits from it, such as the size of the largest change.
+    pub fn memory_of_one(&self) -> usize {
+        let pipelines = self.pipelines.len() + self.backup_pipelines.len();
+        usize::try_from(self.memory / pipelines.max(1) as u64).unwrap_or(usize::MAX)
+    }
+
     /// Returns how many bytes a pipeline may use for changes. Pipelines and readers get equal shares.
     pub(crate) fn memory_share(&self) -> usize {
         let leads = |one: &&PipelineConfig| {
@@ -27,6 +34,7 @@ impl Config {
             + self.backup_pipelines.len()
             + self.pipelines.iter().filter(leads).count();
 
+        // The least `memory` for two journals, or for one with a backup, leaves less than `MIN_BUFFERS`.
         let shared = self
             .memory
             .saturating_sub(PROCESS_OVERHEAD + self.reserved_memory())

@@ -311,14 +311,6 @@ impl Config {
             .chain(backups)
             .collect()
     }
-
-    /// Returns how many bytes of memory the changes of one pipeline may use.
-    pub fn memory_of_one(&self) -> usize {
-        usize::try_from(
-            self.memory / (self.pipelines.len() + self.backup_pipelines.len()).max(1) as u64,
-        )
-        .unwrap_or(usize::MAX)
-    }
 }
 
 /// One pipeline of a [`Config`], whatever it copies.
