@@ -1,5 +1,6 @@
 //! P7 with the least `memory` that a configuration may have.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use driftless_testkit::boto::simulated;
@@ -19,6 +20,24 @@ use crate::support::route_side::{ClusterWorkload, RouteSide};
 fn compared_at(site: &TestSite, pipeline: usize) -> Option<i64> {
     let record = std::fs::read(site.folder().join(format!("state/p{pipeline}/state.json"))).ok()?;
     serde_json::from_slice::<serde_json::Value>(&record).ok()?["verified"].as_i64()
+}
+
+/// Runs until each of the `pipelines` has caught up, has been compared, and has shipped its backup. Returns the peak of
+/// resident memory in MiB.
+fn peak_of_one_run(site: &TestSite, pipelines: usize, has_backup: bool) -> u64 {
+    let started = jiff::Timestamp::now().as_microsecond();
+    let running = site.start("run", &[]);
+    site.until_caught_up(PATIENCE);
+    if has_backup {
+        until_shipped(site);
+    }
+    site.wait("each replica is compared", PATIENCE, || {
+        (0..pipelines).all(|index| compared_at(site, index) > Some(started))
+    });
+
+    let peak = running.peak_memory() >> 20;
+    assert!(running.stop(PATIENCE).success());
+    peak
 }
 
 /// Goes through a snapshot, a backlog, comparisons and a restore with the `mib` that a refusal advises.
@@ -48,18 +67,7 @@ fn stays_within(mib: u64, replicas: usize, has_backup: bool) {
     fill(&source, test_size::pick(1_000, 100_000));
     for work in ["snapshot", "backlog"] {
         source.run("update kv set revision = gen_random_uuid()");
-        let started = jiff::Timestamp::now().as_microsecond();
-        let running = site.start("run", &[]);
-        site.until_caught_up(PATIENCE);
-        if has_backup {
-            until_shipped(&site);
-        }
-        site.wait("each replica is compared", PATIENCE, || {
-            (0..replicas.len()).all(|index| compared_at(&site, index) > Some(started))
-        });
-
-        peaks.push((work, running.peak_memory() >> 20));
-        assert!(running.stop(PATIENCE).success());
+        peaks.push((work, peak_of_one_run(&site, replicas.len(), has_backup)));
     }
 
     let expected = source.run(CHECKSUM);
@@ -109,24 +117,20 @@ fn one_pipeline_stays_within_the_least(kind: &str, source: &RouteSide, replica: 
     let site = TestSite::new("least-memory", &format!("{sides}\nmemory: {MIB}MiB"));
     site.timing("first_verify=1s,guard=1s");
 
-    let mut peaks = Vec::new();
-    for work in ["snapshot", "backlog"] {
-        if work == "backlog" {
-            let writer = ClusterWorkload::start(source, Duration::ZERO);
-            std::thread::sleep(Duration::from_secs(test_size::pick(1, 20)));
-            writer.finish();
-        }
+    let mut peaks = vec![("snapshot", peak_of_one_run(&site, 1, false))];
 
-        let started = jiff::Timestamp::now().as_microsecond();
-        let running = site.start("run", &[]);
-        site.until_caught_up(PATIENCE);
-        site.wait("the replica is compared", PATIENCE, || {
-            compared_at(&site, 0) > Some(started)
-        });
-
-        peaks.push((work, running.peak_memory() >> 20));
-        assert!(running.stop(PATIENCE).success());
-    }
+    // On DynamoDB, the writer rests after every eighth turn.
+    let turns = if source.has_one_order() {
+        test_size::pick(200, 10_000)
+    } else {
+        test_size::pick(8, 80)
+    };
+    let writer = ClusterWorkload::start(source, Duration::ZERO);
+    site.wait("the backlog is written", PATIENCE, || {
+        writer.versions.load(Ordering::Relaxed) >= turns
+    });
+    writer.finish();
+    peaks.push(("backlog", peak_of_one_run(&site, 1, false)));
     source.assert_in(replica);
 
     test_size::figure(
