@@ -7,6 +7,7 @@ use serde_json::{Map, Value as Json, json};
 
 use crate::faults::FaultRule;
 use crate::stream::{StreamRecord, StreamShard, TableStream};
+use crate::value::SimulatedValue;
 use crate::wire;
 use crate::world::SimulatedService;
 
@@ -41,6 +42,20 @@ struct InspectRequest {
     table: Option<String>,
     items: bool,
     records: bool,
+    /// Leaves out the records of which no key attribute is a string that begins so.
+    key_prefix: Option<String>,
+}
+
+impl InspectRequest {
+    fn shows(&self, record: &StreamRecord) -> bool {
+        let Some(prefix) = &self.key_prefix else {
+            return true;
+        };
+        record
+            .keys
+            .values()
+            .any(|key| matches!(key, SimulatedValue::S(text) if text.starts_with(prefix)))
+    }
 }
 
 fn parse<T: serde::de::DeserializeOwned>(body: &[u8]) -> Result<T, String> {
@@ -127,7 +142,7 @@ impl SimulatedService {
             .streams
             .values()
             .filter(|stream| wanted(&stream.table))
-            .map(|s| stream(s, look.records));
+            .map(|s| stream(s, look));
         let calls: Map<String, Json> = self
             .counts
             .iter()
@@ -145,28 +160,29 @@ impl SimulatedService {
     }
 }
 
-fn stream(stream: &TableStream, records: bool) -> Json {
+fn stream(stream: &TableStream, look: &InspectRequest) -> Json {
     json!({
         "arn": stream.arn, "table": stream.table, "view": stream.view, "ended": stream.ended, "written": stream.written,
-        "shards": stream.shards.iter().map(|one| shard(one, records)).collect::<Vec<_>>(),
+        "shards": stream.shards.iter().map(|one| shard(one, look)).collect::<Vec<_>>(),
     })
 }
 
-fn shard(shard: &StreamShard, records: bool) -> Json {
+fn shard(shard: &StreamShard, look: &InspectRequest) -> Json {
     let mut json = json!({
         "id": shard.id, "parent": shard.parent, "opened": shard.opened,
         "closed": shard.closed.map(|closed| closed.at), "start": shard.start.to_string(),
         "end": shard.closed.map(|closed| closed.sequence.to_string()),
         "records": shard.records.len(), "trimmed": shard.trimmed.map(|sequence| sequence.to_string()),
     });
-    if records {
+    if look.records {
         let one = |record: &StreamRecord| {
             json!({
                 "sequence": record.sequence.to_string(), "at": record.at, "visible": record.visible, "event": record.event,
                 "keys": wire::item_json(&record.keys),
             })
         };
-        json["content"] = shard.records.iter().map(one).collect();
+        let shown = shard.records.iter().filter(|record| look.shows(record));
+        json["content"] = shown.map(one).collect();
     }
     json
 }

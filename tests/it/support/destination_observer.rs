@@ -75,7 +75,7 @@ impl DestinationObserver {
             }
             RouteSide::Firestore(db, _) => begun(db.history(Some("/hot/")).len() as i64, false),
             RouteSide::Etcd(db, _) => begun(db.server.revision(), false),
-            RouteSide::Dynamo(db, _) => match crate::support::dynamodb_table::records(db) {
+            RouteSide::Dynamo(db, _) => match crate::support::dynamodb_table::hot_records(db) {
                 Some(records) => begun(records.len() as i64, false),
                 None => {
                     db.stream(true);

@@ -77,8 +77,10 @@ fn version(keys: &Value, image: &Value) -> Option<(String, u64)> {
     ))
 }
 
-/// All records of the table's stream, in order. `None` if the stream is off.
-pub fn records(db: &DynamoDb) -> Option<Vec<Value>> {
+/// The records of hot keys in the table's stream, in order. `None` if the stream is off.
+///
+/// The others would not fit into memory: from an etcd source, each restart adds one for each key that has a lease.
+pub fn hot_records(db: &DynamoDb) -> Option<Vec<Value>> {
     let table = db
         .server
         .call("describe_table", &json!({"TableName": db.table}))["Table"]
@@ -113,7 +115,8 @@ pub fn records(db: &DynamoDb) -> Option<Vec<Value>> {
             if records.is_empty() {
                 break;
             }
-            all.extend(records.iter_mut().map(|record| record["dynamodb"].take()));
+            let changes = records.iter_mut().map(|record| record["dynamodb"].take());
+            all.extend(changes.filter(|change| version(&change["Keys"], &Value::Null).is_some()));
             iterator = page["NextShardIterator"].take();
         }
     }
@@ -126,11 +129,12 @@ fn sequence(number: &Value) -> String {
     format!("{:0>40}", number.as_str().unwrap())
 }
 
-/// The writes of hot keys in the stream, without its first `skip` records, and whether they are grouped by transaction.
+/// The writes of hot keys in the stream, without the first `skip` of them, and whether they are grouped by transaction.
 /// A stream does not show transactions. But the simulator tells the millisecond of the call that made each record.
 pub fn history(db: &DynamoDb, skip: usize) -> (Vec<ObservedCommit>, bool) {
-    let records = records(db).expect("the stream is on");
-    let look = json!({"table": db.table, "records": true}).to_string();
+    let records = hot_records(db).expect("the stream is on");
+    let look =
+        json!({"table": db.table, "records": true, "key_prefix": "teleport/hot/"}).to_string();
     let world = db
         .server
         .service
