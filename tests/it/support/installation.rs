@@ -169,7 +169,11 @@ pub fn replace_folder(from: &Path, to: &Path) {
 /// Waits until the `running` process says that its primary has no replica, and then stops it.
 pub fn outlives_promotion(pod: &TestSite, running: RunningProgram) {
     pod.wait("the process has seen the promotion", PATIENCE, || {
-        pod.log()[running.log_start..].contains("not replicating")
+        // A process that starts with the record of an earlier promotion says the same, before it claims the pipeline.
+        pod.log()[running.log_start..]
+            .rsplit("claimed the pipeline")
+            .next()
+            .is_some_and(|since_claim| since_claim.contains("not replicating"))
     });
     assert!(running.stop(PATIENCE).success(), "{}", pod.log());
 }
