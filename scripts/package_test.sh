@@ -86,7 +86,8 @@ chroot --userspec="$user:" "$root" mkdir "$data/source"
 put /first
 # As `init -o` leaves the file. The service starts only if the remedy of `check` works.
 chmod 600 "$root/etc/driftless/clone.yaml"
-chroot "$root" sh -c "$(chroot "$root" driftless check 2>&1 | sed -n 's/.*run `\(chgrp .*\)`/\1/p')"
+remedy=$(driftless check | grep -o 'chgrp .*') || fail "check does not say how the service can read the file"
+chroot "$root" sh -c "$remedy"
 start
 equal 1
 step "ran ${command[*]} as $user: the replica is consistent"
@@ -109,6 +110,13 @@ apt remove driftless
 only_new "/etc/driftless /etc/driftless/clone.yaml"
 step "removed: only the configuration and the data stay"
 apt purge driftless
-only_new ""
+only_new "/etc/driftless /etc/driftless/clone.yaml"
 [ -f "$root$data/copy/sqlite.db" ] || fail "the data is gone"
-step "purged: only the data stays"
+step "purged: the data stays, and so does the folder that holds the journal's key"
+
+# apt ends its lines as a terminal does.
+remedy=$(grep -o 'rm -r [[:print:]]*' "$log") || fail "the purge does not say how to remove the rest"
+chroot "$root" sh -c "$remedy"
+only_new ""
+[ ! -e "$root$data" ] && ! grep -q "^$user:" "$root/etc/passwd" || fail "the data or the user is still there"
+step "ran the command that the purge printed: nothing stays"
