@@ -18,7 +18,7 @@ use driftless_testkit::test_size::{figure, full, pick};
 use serde_json::{Value, json};
 
 use crate::support::cluster::{cluster_items, heartbeat};
-use crate::support::installation::outlives_promotion;
+use crate::support::installation::outlives_promotion_after;
 use crate::support::output::{receipt, writes_nothing};
 use crate::support::route_side::{ClusterWorkload, RouteSide};
 
@@ -249,6 +249,8 @@ impl<'a> FailoverDirection<'a> {
     /// Loses the live store under load, and promotes the copy. Then brings the lost store back.
     fn fail_over(&self, round: usize, trouble: PromotionTrouble) -> RoundResult {
         let running = self.follow();
+        // At its start, the process may have reported the promotion of an earlier round.
+        let log_offset = self.site.log().len();
         let control = Arc::new(WorkloadControl::default());
         // However far the copy lags behind the load, the receipt must cover this write.
         let early = format!("{ONCE}{round}/early");
@@ -295,7 +297,7 @@ impl<'a> FailoverDirection<'a> {
         self.live
             .side
             .set(&format!("{ONCE}{round}/stray"), "planted-stray");
-        self.assert_fenced(running, trouble);
+        self.assert_fenced(running, log_offset, trouble);
         self.copy.assert_has(&held, &self.site);
         // The way back must bring this delete, and must remove the stray key.
         self.copy.side.unset(&format!("{ONCE}{round}/1"));
@@ -309,12 +311,12 @@ impl<'a> FailoverDirection<'a> {
         }
     }
 
-    /// Fails unless the old process stops replicating, and a new one with the old file does not begin.
-    fn assert_fenced(&self, running: RunningProgram, trouble: PromotionTrouble) {
+    /// Fails unless the old process stops replicating after `log_offset`, and a new one with the old file does not begin.
+    fn assert_fenced(&self, running: RunningProgram, log_offset: usize, trouble: PromotionTrouble) {
         if trouble == PromotionTrouble::Asleep {
             running.thaw();
         }
-        outlives_promotion(&self.site, running);
+        outlives_promotion_after(&self.site, running, log_offset);
         writes_nothing(&self.site);
     }
 

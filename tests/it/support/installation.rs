@@ -168,12 +168,14 @@ pub fn replace_folder(from: &Path, to: &Path) {
 
 /// Waits until the `running` process says that its primary has no replica, and then stops it.
 pub fn outlives_promotion(pod: &TestSite, running: RunningProgram) {
+    let log_start = running.log_start;
+    outlives_promotion_after(pod, running, log_start);
+}
+
+/// The same for what the process says after the byte `log_offset` of the pod's log.
+pub fn outlives_promotion_after(pod: &TestSite, running: RunningProgram, log_offset: usize) {
     pod.wait("the process has seen the promotion", PATIENCE, || {
-        // A process that starts with the record of an earlier promotion says the same, before it claims the pipeline.
-        pod.log()[running.log_start..]
-            .rsplit("claimed the pipeline")
-            .next()
-            .is_some_and(|since_claim| since_claim.contains("not replicating"))
+        pod.log()[log_offset..].contains("not replicating")
     });
     assert!(running.stop(PATIENCE).success(), "{}", pod.log());
 }
