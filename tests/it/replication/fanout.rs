@@ -10,6 +10,7 @@ use driftless_testkit::program::{RunningProgram, TestSite, has_passed};
 use driftless_testkit::teleport::items;
 use driftless_testkit::test_size::{figure, full, pick};
 use driftless_testkit::until::PATIENCE;
+use serde_json::Value;
 
 use crate::support::measurement::{CLOCK, TimestampWriter, delay, resident, resident_of};
 use crate::support::route_side::{ClusterWorkload, RouteSide};
@@ -83,18 +84,28 @@ fn until_all_caught_up(site: &TestSite, count: usize) {
             .unwrap()
             .clone()
     };
-    let heads: Vec<u64> = all()
-        .iter()
-        .map(|status| status["heads"].as_u64().unwrap_or(0) + 2)
-        .collect();
+    let earlier = all();
     site.wait("all pipelines have caught up", PATIENCE, || {
         all()
             .iter()
-            .zip(&heads)
-            .filter(|(status, fresh)| has_passed(status, **fresh))
+            .zip(&earlier)
+            .filter(|(status, earlier)| has_passed(status, first_head_after(earlier, status)))
             .count()
             == count
     });
+}
+
+/// Returns the number of the first head in `status` for which the source was surely asked after `earlier`.
+fn first_head_after(earlier: &Value, status: &Value) -> u64 {
+    let heads = |status: &Value| status["heads"].as_u64().unwrap_or(0);
+    let has_claimed_again = status["epoch"].as_u64() > earlier["epoch"].as_u64();
+
+    // After a server's restart the process reconnects, and counts from zero.
+    if has_claimed_again && heads(status) < heads(earlier) {
+        1
+    } else {
+        heads(earlier) + 2
+    }
 }
 
 /// How many MiB of WAL the slots of a database retain, and how many slots there are.
