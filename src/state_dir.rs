@@ -79,8 +79,9 @@ pub(crate) struct CachedPipelineState {
     pub authorities: Option<ClusterSummary>,
     /// Up to when an operator has accepted the changes of a primary without a replica.
     pub resumed: Option<Timestamp>,
-    /// The hold of the replica, while the capture goes on behind its gap.
-    pub gap_hold: Option<(TimelineId, BrakeHold)>,
+    /// The last hold of the replica. The journal may not show its damage: that may lie in a gap, or before it.
+    #[serde(rename = "gap_hold")]
+    pub replica_hold: Option<(TimelineId, BrakeHold)>,
     /// When `backup verify` found damage, until the writer has shipped everything again.
     pub backup_damaged: Option<Timestamp>,
     /// The timeline whose failback began here, unless another machine has gone on with its copy.

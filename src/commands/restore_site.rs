@@ -16,6 +16,8 @@ use driftless_core::model::{BrakeHold, DataLayout, OwnerId, commit_time};
 use driftless_core::page_reader::any_row;
 use driftless_core::timing_settings::wall_clock;
 use driftless_engine::write_admission::Overrides;
+use driftless_journal::relay::blocking;
+use driftless_journal::snapshots;
 use driftless_lifecycle::{
     ConfiguredSite, LifecycleCommand, Refusal, SiteRole, TimelineFork, TimelineId, TimelineName,
     TimelineTree, TransitionAction,
@@ -24,6 +26,7 @@ use driftless_teleport::cluster_summary::read_authorities;
 use driftless_teleport::rewind_review::{RewindChoices, RewindConsequences, RewindReview};
 use jiff::Timestamp;
 use serde::Serialize;
+use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use crate::backup::damage_scanner::OperatorAcceptedDamage;
@@ -124,6 +127,9 @@ impl RestoreSource {
     }
 
     /// Returns the first disaster in the journal that no operator has accepted.
+    ///
+    /// # Errors
+    /// Config, if the journal has no state before that disaster.
     pub(crate) async fn unaccepted_damage(&self, config: &Config) -> Result<Option<BrakeHold>> {
         let Some(threshold) = self.reader.brake else {
             return Ok(None);
@@ -132,6 +138,12 @@ impl RestoreSource {
         let state = local.state();
         let progress = local.progress();
         let accepted = progress.complete.and_then(commit_time).max(state.resumed);
+        let noted = state
+            .replica_hold
+            .filter(|(timeline, hold)| *timeline == self.timeline() && Some(hold.since) > accepted)
+            .map(|(_, hold)| hold);
+        Box::pin(self.refuse_earlier_damage(config, noted.clone(), accepted)).await?;
+
         let consent = OperatorAcceptedDamage {
             resumed: state.resumed,
             given: progress.consent,
@@ -141,14 +153,17 @@ impl RestoreSource {
         let found = damage_scanner::first_hold(self.log.clone(), rules, None, consent).await?;
 
         // The replica has seen more in the gap, such as a rollback.
-        let behind_gap = state
-            .gap_hold
-            .filter(|(timeline, hold)| *timeline == self.timeline() && Some(hold.since) > accepted);
-        let behind_gap = behind_gap.map(|(_, hold)| BrakeHold {
+        let behind_gap = noted.filter(|hold| hold.gap_in.is_some());
+        let behind_gap = behind_gap.map(|hold| BrakeHold {
             before: hold.before.or(accepted),
             ..hold
         });
-        match found.or(behind_gap) {
+        let first = match (found, behind_gap) {
+            (Some(found), Some(in_gap)) if Some(in_gap.since) < found.before => Some(in_gap),
+            (found, in_gap) => found.or(in_gap),
+        };
+
+        match first {
             Some(hold) if hold.before.is_none() => Err(offer_backup(
                 Error::config(format!(
                     "cannot choose a time: in a gap of the journal, {}",
@@ -159,6 +174,71 @@ impl RestoreSource {
             )),
             found => Ok(found),
         }
+    }
+
+    /// Fails if a disaster that nobody has accepted began before the journal's first snapshot, as on a new machine.
+    /// Every state of the journal then has that damage. Only the replica, the backup, or a hold that was `noted` here
+    /// can tell. The changes up to the time `accepted` need no judge.
+    async fn refuse_earlier_damage(
+        &self,
+        config: &Config,
+        noted: Option<BrakeHold>,
+        accepted: Option<Timestamp>,
+    ) -> Result<()> {
+        let ReadOnlyJournal { disk, keys, .. } = self.log.clone();
+        // The restore itself says what is wrong with a journal.
+        let found = blocking("read the history", move || snapshots(&disk, &keys)).await;
+        let first = found
+            .ok()
+            .and_then(|all| commit_time(all.first()?.ended_at));
+        let Some(first) = first.filter(|first| Some(*first) > accepted) else {
+            return Ok(());
+        };
+
+        let (of_replica, of_backup) =
+            tokio::join!(self.replica_holds(config), self.backup_hold(config));
+        let is_earlier = |hold: &BrakeHold| {
+            hold.accepted.is_none()
+                && Some(hold.since) > accepted
+                && hold.before.unwrap_or(hold.since) < first
+        };
+        let of_replica = of_replica?.into_iter().find(is_earlier);
+        let can_fail_over = of_replica.is_some();
+        let Some(hold) = [of_replica, of_backup, noted]
+            .into_iter()
+            .flatten()
+            .find(is_earlier)
+        else {
+            return Ok(());
+        };
+
+        let error = Error::config(format!(
+            "cannot choose a time: before this journal began, {}",
+            hold.cause()
+        ));
+        let mut error = offer_backup(error, &self.reader);
+        if can_fail_over {
+            error = error.with_remedy("Fail over", "driftless promote --source-lost");
+        }
+        Err(error.with_remedy("For the damaged state, add", "--at end"))
+    }
+
+    async fn replica_holds(&self, config: &Config) -> Result<Vec<BrakeHold>> {
+        let Some(replica) = config.replica_of(&self.reader) else {
+            return Ok(Vec::new());
+        };
+        let sites = ClusterSites::open(config, replica)?;
+        Ok(sites.replica_holds(self.timeline()).await)
+    }
+
+    /// Returns the hold that the backup has recorded for the journal's timeline, if it answers.
+    async fn backup_hold(&self, config: &Config) -> Option<BrakeHold> {
+        let repository = self.reader.backup.as_ref()?.open().ok()?;
+        let asked = timeout(config.timing.limits.answer, Box::pin(repository.head())).await;
+        let head = asked.ok()?.ok()??;
+
+        let is_own = head.timeline() == self.timeline();
+        head.brake.hold.filter(|_| is_own)
     }
 
     fn encoded(&self) -> JournalWithEncoding {

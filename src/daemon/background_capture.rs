@@ -83,13 +83,10 @@ impl BackgroundCaptureStarter {
         loop {
             sleep(self.timing.periods.retry).await;
             let status = status.get();
-            let gap_hold = status
-                .pending_hold()
-                .filter(|hold| hold.gap_in.is_some())
-                .cloned();
-            if let Some(hold) = &gap_hold {
+            let hold = status.pending_hold();
+            if let Some(hold) = hold {
                 self.local
-                    .note(|state| state.gap_hold = Some((self.timeline, hold.clone())));
+                    .note(|state| state.replica_hold = Some((self.timeline, hold.clone())));
             }
 
             if self.relay.is_capturing() {
@@ -98,8 +95,10 @@ impl BackgroundCaptureStarter {
                 continue;
             }
 
+            let is_behind_gap = hold.is_some_and(|hold| hold.gap_in.is_some());
+
             // Twice in a row, so that a hiccup costs a new machine no resync.
-            let is_needed = gap_hold.is_some() || self.is_needed(&status, leader).await;
+            let is_needed = is_behind_gap || self.is_needed(&status, leader).await;
             if !(std::mem::replace(&mut was_needed, is_needed) && is_needed) {
                 continue;
             }

@@ -59,8 +59,8 @@ impl BackupQueryResult {
 struct SiteQueryResult {
     reading: SiteRecordReading,
     receipts: BTreeMap<String, Value>,
-    /// Whether it has the hold of a rewind.
-    is_rewinding: bool,
+    /// Those of the brake, or that of a rewind.
+    holds: Vec<BrakeHold>,
     lease_holder: Option<OwnerId>,
     /// Why there is no answer, if the site was asked.
     failure: Option<(ErrorKind, String)>,
@@ -84,10 +84,16 @@ impl SiteQueryResult {
     const UNASKED: Self = Self {
         reading: SiteRecordReading::Unreachable,
         receipts: BTreeMap::new(),
-        is_rewinding: false,
+        holds: Vec::new(),
         lease_holder: None,
         failure: None,
     };
+
+    fn is_rewinding(&self) -> bool {
+        self.holds
+            .iter()
+            .any(|hold| hold.damage == DetectedDamage::Rewind)
+    }
 
     fn of_error(error: &Error) -> Self {
         let is_final = matches!(error.kind(), ErrorKind::Refused | ErrorKind::Config)
@@ -113,10 +119,7 @@ async fn read(endpoint: &OpenedSink) -> Result<SiteQueryResult> {
         reading: reading_in(&control)?,
         receipts: control.receipts,
         lease_holder: control.lease.map(|lease| OwnerId(lease.owner)),
-        is_rewinding: control
-            .holds
-            .values()
-            .any(|hold| hold.damage == DetectedDamage::Rewind),
+        holds: control.holds.into_values().collect(),
         failure: None,
     })
 }
@@ -182,6 +185,20 @@ impl ClusterSites {
                 Some(view) = async { confirmed(asking.await) } => view,
                 view = self.observe() => view,
             },
+        }
+    }
+
+    /// Returns the holds of the replica, if it answers and is on `timeline`.
+    pub(crate) async fn replica_holds(&self, timeline: TimelineId) -> Vec<BrakeHold> {
+        let site = self.cached_direction().source.other();
+        let answer = self.ask_within(site, self.timing.limits.answer).await;
+        let holds = answer.holds.clone();
+
+        let view = self.view_of_one(site, answer);
+        if view.topology.timeline().id() == timeline {
+            holds
+        } else {
+            Vec::new()
         }
     }
 
@@ -594,7 +611,7 @@ impl ClusterView {
             None if self.has_primary_record(site) => return Ok(SiteDataCondition::Unknown),
             None => any_row(store, |_| Ok(true)).await?,
             // A dump has brought back a rewind that was under way.
-            Some(_) if self.answers[site].is_rewinding && !self.has_primary_record(site) => false,
+            Some(_) if self.answers[site].is_rewinding() && !self.has_primary_record(site) => false,
             Some(codec) => {
                 let found = read_authorities(store, &**codec).await?;
                 let expected = self

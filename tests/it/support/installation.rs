@@ -129,6 +129,15 @@ pub fn put(db: &SqliteDb, key: &str) {
     db.put(&item(key, &json!({"kind": "planted"})));
 }
 
+/// Deletes all keys with `prefix` in one transaction.
+pub fn purge(db: &SqliteDb, prefix: &str) {
+    let rows = format!("from kv where key like '{prefix}%'");
+    db.run(&format!(
+        "begin immediate; insert into events (type, created, kv_key, kv_modified) \
+         select 2, strftime('%Y-%m-%d %H:%M:%f+00:00', 'now'), key, modified {rows}; delete {rows}; commit"
+    ));
+}
+
 pub fn has(db: &SqliteDb, key: &str) -> bool {
     db.query(&format!("select count(*) from kv where key = '{key}'")) == "1"
 }

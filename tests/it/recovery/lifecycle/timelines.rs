@@ -1,6 +1,6 @@
 //! P15: a command that names a time gives the primary's state at that time, or refuses.
 
-use driftless_testkit::program::{CommandOutput, TestSite};
+use driftless_testkit::program::{CommandOutput, RunningProgram, TestSite};
 use driftless_testkit::teleport::SqliteDb;
 use driftless_testkit::until::PATIENCE;
 use serde_json::json;
@@ -9,9 +9,9 @@ use crate::support::backup::until_shipped;
 use crate::support::brake::held;
 use crate::support::cluster::item;
 use crate::support::installation::{
-    IN_PLACE, Installation, ROLES, has, moment, put, replicates, role, roles,
+    IN_PLACE, Installation, ROLES, has, moment, purge, put, replicates, role, roles,
 };
-use crate::support::output::assert_says;
+use crate::support::output::{assert_says, follow_advice};
 
 const DEV: &str = "/roles/dev/params";
 
@@ -380,6 +380,65 @@ fn a_new_pod_is_led_to_the_backup_and_not_past_the_good_state() {
     assert_says(&pod.run("promote", &["--source-lost"]), 2, &["--identity"]);
     pod.done("promote", &["--source-lost", "-i", &all.identity()]);
     assert_eq!(roles(&all.b), ROLES);
+}
+
+/// Deletes all roles, and replaces the pod under the hold. The new pod's journal has no state with the roles.
+fn pod_that_began_after_the_damage(all: &Installation) -> (TestSite, RunningProgram) {
+    let running = all.run();
+    purge(&all.a, "/roles/");
+    held(&all.pod);
+    if all.yaml.contains("backup:") {
+        until_shipped(&all.pod);
+    }
+    running.kill();
+
+    let pod = all.new_pod();
+    let running = pod.start("run", &[]);
+    pod.wait("the journal has a snapshot", PATIENCE, || {
+        pod.log().contains("has a new snapshot")
+    });
+    (pod, running)
+}
+
+#[test]
+fn a_journal_that_began_after_the_damage_sends_a_restore_to_the_replica() {
+    let all = Installation::new("young-journal");
+    let (pod, _running) = pod_that_began_after_the_damage(&all);
+
+    let copy = SqliteDb::at(pod.folder().join("copy"));
+    let to = format!("sqlite://{}", copy.folder.display());
+    let refused = pod.run("restore", &["--to", &to]);
+    assert_says(&refused, 2, &["before this journal began", "  --at end\n"]);
+
+    pod.done("restore", &["--to", &to, "--at", "end"]);
+    assert_eq!(roles(&copy), 0);
+
+    // Without a history, nothing shows that no deletion has passed the brake.
+    assert_says(&follow_advice(&pod, &refused, &[]), 2, &["--accept-risk"]);
+    assert_says(&follow_advice(&pod, &refused, &["--accept-risk"]), 0, &[]);
+    assert_eq!(roles(&all.b), ROLES);
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn a_second_disaster_does_not_hide_one_that_only_the_backup_knows() {
+    let all = Installation::new("second-disaster").with_backup();
+    let (pod, running) = pod_that_began_after_the_damage(&all);
+    until_shipped(&pod);
+    purge(&all.a, "/");
+    until_shipped(&pod);
+    assert!(running.stop(PATIENCE).success());
+    std::fs::remove_dir_all(&all.b.folder).unwrap();
+
+    let in_place = ["--to", "src", "--force", "--servers-stopped"];
+    let refused = pod.run("restore", &in_place);
+    assert_says(&refused, 2, &["before this journal began", "--identity"]);
+
+    pod.done(
+        "restore",
+        &[&in_place[..], &["-i", &all.identity()]].concat(),
+    );
+    assert_eq!(roles(&all.a), ROLES);
 }
 
 #[test]

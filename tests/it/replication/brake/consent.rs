@@ -8,6 +8,7 @@ use serde_json::json;
 
 use crate::support::brake::{BrakeFixture, HOST, held, side, user};
 use crate::support::cluster::{cluster_items, item};
+use crate::support::installation;
 use crate::support::output::assert_says;
 use crate::support::route_side::RouteSide;
 
@@ -52,13 +53,11 @@ fn held_for_some_users(name: &str, source: &str) -> (BrakeFixture, RunningProgra
 impl BrakeFixture {
     /// Deletes all keys with `prefix`, in one transaction.
     fn delete(&self, prefix: &str) {
-        let rows = format!("from kv where key like '{prefix}%'");
         match &self.source {
-            RouteSide::Pg(db) => drop(db.run(&format!("delete {rows}"))),
-            RouteSide::Sqlite(db) => db.run(&format!(
-                "begin immediate; insert into events (type, created, kv_key, kv_modified) \
-                 select 2, strftime('%Y-%m-%d %H:%M:%f+00:00', 'now'), key, modified {rows}; delete {rows}; commit"
-            )),
+            RouteSide::Pg(db) => {
+                drop(db.run(&format!("delete from kv where key like '{prefix}%'")))
+            }
+            RouteSide::Sqlite(db) => installation::purge(db, prefix),
             _ => unreachable!(),
         }
     }
