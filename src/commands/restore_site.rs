@@ -1050,7 +1050,7 @@ impl<'c> SiteRestore<'c> {
 }
 
 /// Adds the way on to an `error` about a journal that has the wanted state, but not all that followed it.
-fn offer_exact(error: Error) -> Error {
+pub(crate) fn offer_exact(error: Error) -> Error {
     error.with_remedy("To do without later locks and keys, add", "--exact")
 }
 

@@ -10,6 +10,7 @@ use driftless_core::endpoint::EndpointSettings;
 use driftless_core::error::{Error, RemedyCommand, Result};
 use driftless_core::model::{BrakeHold, DataLayout, commit_time};
 use driftless_teleport::cluster_summary::{ClusterSummary, read_authorities};
+use driftless_teleport::filter::{FilterDecision, FilterValueRequirement, ItemFilter};
 use driftless_teleport::rewind_review::{RewindConsequences, RewindReview};
 use jiff::Timestamp;
 use serde::Serialize;
@@ -28,7 +29,7 @@ use crate::cli::result_printer::{ResultPrinter, counted, line, reach};
 use crate::cli::{command_receipts, signals};
 use crate::commands::promote::operator_steps::{RestoredBackendRole, after_restore};
 use crate::commands::restore_site::{
-    RestoreConsent, RestoreSource, SiteRestore, SiteRestoreReport,
+    RestoreConsent, RestoreSource, SiteRestore, SiteRestoreReport, offer_exact,
 };
 use crate::config::{Config, PipelineConfig, aimed};
 use crate::pipeline::command_reports::RestoreReport;
@@ -340,6 +341,7 @@ impl RestoreRun<'_> {
                             .and(Err(error));
                         }
                     };
+                    refuse_filtered(&review, pipeline)?;
                 }
 
                 let restored = write(RestoreWriteOptions {
@@ -389,11 +391,34 @@ impl RestoreRun<'_> {
     }
 }
 
-/// Whether `pipeline` writes a state on which auth servers can start.
+/// Whether `pipeline` writes a state on which auth servers can start. Its filter may leave out or replace some items,
+/// as that of a standby does.
 fn is_whole_cluster(pipeline: &PipelineConfig) -> bool {
+    let rules = &pipeline.rules;
+    let is_extract = !rules.include.is_empty() || rules.profile.is_some();
+    let has_other_keys = !rules.rename.is_empty() || rules.pseudonyms.is_some();
+
     pipeline.dst.layout() == DataLayout::Cluster
-        && pipeline.rules.is_empty()
+        && !is_extract
+        && !has_other_keys
         && !pipeline.has_topic()
+}
+
+/// Fails if `review` keeps an item that the filter of `pipeline` would leave out or change. Kept items pass no filter.
+fn refuse_filtered(review: &RewindReview, pipeline: &PipelineConfig) -> Result<()> {
+    let filter = ItemFilter::new(&pipeline.rules)?;
+    let is_filtered = |key: &&Vec<u8>| {
+        filter.verdict(key) != FilterDecision::Take
+            || filter.needs(key) != FilterValueRequirement::Nothing
+    };
+
+    match review.kept.keys().filter(is_filtered).count() {
+        0 => Ok(()),
+        count => Err(offer_exact(Error::config(format!(
+            "cannot restore {}: its filter leaves out or changes {count} of the later locks and keys",
+            pipeline.name
+        )))),
+    }
 }
 
 /// Says that a restore stops before the damage of `hold`, if there is one.

@@ -382,6 +382,36 @@ fn a_new_pod_is_led_to_the_backup_and_not_past_the_good_state() {
     assert_eq!(roles(&all.b), ROLES);
 }
 
+#[test]
+fn a_copy_keeps_later_locks_although_the_pipeline_has_a_filter() {
+    let all = Installation::new("filtered-copy").with("  drop: [presence]\n");
+    let running = all.run();
+    let before = moment();
+    all.a.put(&item("/locks/later", &json!({"kind": "lock"})));
+    all.pod
+        .wait("the lock arrives", PATIENCE, || has(&all.b, "/locks/later"));
+    assert!(running.stop(PATIENCE).success());
+
+    let restore = |folder: &str, more: &[&str]| {
+        let copy = SqliteDb::at(all.pod.folder().join(folder));
+        let to = format!("sqlite://{}", copy.folder.display());
+        let options = [&["--to", &to, "--at", &before], more].concat();
+        (all.pod.run("restore", &options), copy)
+    };
+    let (done, copy) = restore("copy", &[]);
+    assert_says(&done, 0, &[]);
+    assert!(has(&copy, "/locks/later"));
+
+    // No lock gets around a filter.
+    all.pod
+        .configure(&format!("{}  exclude: [/locks/]\n", all.yaml));
+    assert_says(&restore("unlocked", &[]).0, 2, &["  --exact\n"]);
+
+    let (done, copy) = restore("unlocked", &["--exact"]);
+    assert_says(&done, 0, &[]);
+    assert!(!has(&copy, "/locks/later"));
+}
+
 /// Deletes all roles, and replaces the pod under the hold. The new pod's journal has no state with the roles.
 fn pod_that_began_after_the_damage(all: &Installation) -> (TestSite, RunningProgram) {
     let running = all.run();
