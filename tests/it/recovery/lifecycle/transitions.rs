@@ -419,7 +419,7 @@ fn an_older_dump_becomes_the_backup_only_once_it_is_accepted() {
     assert_says(
         &new_pod.run("restore", &IN_PLACE),
         2,
-        &["older dump", "--identity"],
+        &["lost the record of its promotion", "--identity"],
     );
 
     follow_remedy(pod, &["backup"], "may be newer", 2);
