@@ -122,6 +122,18 @@ pub fn was_consistent(lanes: &[Checkpoint]) -> bool {
         .all(|lane| *lane.get(&settled) == Position::End)
 }
 
+/// Returns whether the sink has the complete copy of a `clone`, which no generation or only the first one has touched.
+pub(crate) fn is_cloned(lanes: &[Checkpoint]) -> bool {
+    let in_all = |entry: PartitionId| lanes.iter().all(|lane| lane.names(&entry));
+
+    in_all(CheckpointMarker::Loaded.id())
+        && match generation(lanes) {
+            0 => true,
+            1 => in_all(FullScanId::Sweep(1).id()),
+            _ => false,
+        }
+}
+
 /// Returns what the sink with this `frontier` had when it last caught up with changes that an operator had accepted.
 /// It is [bounded](StoreItemCounts::bounded), and lacks the classes that the sink had none of.
 pub fn last_consent(frontier: &Checkpoint) -> Option<StoreItemCounts> {
@@ -245,6 +257,28 @@ mod tests {
             plan(&[pinned], "x", false, false),
             SessionPlan::Load { generation: 1 }
         );
+    }
+
+    #[test]
+    fn a_clone_counts_until_the_resync_after_it_is_over() {
+        let loaded = ("!loaded", Position::End);
+        let first = ("!snapshot/1", Position::Start);
+        let sweep = ("!sweep/1", Position::Start);
+
+        assert!(is_cloned(&[lane(&[
+            ("!clone/1", Position::End),
+            loaded.clone()
+        ])]));
+        assert!(is_cloned(&[lane(&[
+            loaded.clone(),
+            first.clone(),
+            sweep.clone()
+        ])]));
+
+        // An unfinished clone, a first copy, and one over a seed.
+        assert!(!is_cloned(&[lane(&[("!clone/1", Position::Start)])]));
+        assert!(!is_cloned(&[lane(&[loaded, first.clone()])]));
+        assert!(!is_cloned(&[lane(&[first, sweep])]));
     }
 
     #[test]

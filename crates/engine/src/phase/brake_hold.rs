@@ -255,7 +255,8 @@ pub(crate) async fn take_census(
         return Ok(());
     };
     let mut brake = census(pipeline, threshold).await?;
-    brake.is_armed = has_followed(lanes) && !pipeline.is_told_to_replace();
+    let is_worth_keeping = has_followed(lanes) || session_plan::is_cloned(lanes);
+    brake.is_armed = is_worth_keeping && !pipeline.is_told_to_replace();
     let status = pipeline.status.get();
     brake.accepted = status.hold.map(Arc::new);
     // A new machine does not know how far the replica has come.

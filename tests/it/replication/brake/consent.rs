@@ -8,7 +8,7 @@ use serde_json::json;
 
 use crate::support::brake::{BrakeFixture, HOST, held, side, user};
 use crate::support::cluster::{cluster_items, item};
-use crate::support::installation;
+use crate::support::installation::{self, Installation};
 use crate::support::output::assert_says;
 use crate::support::route_side::RouteSide;
 
@@ -204,4 +204,35 @@ fn a_replacement_does_not_cover_later_damage() {
     let _running = case.site.start("run", &[]);
     case.assert_held_for("roles");
     assert_eq!(case.roles(), 20);
+}
+
+/// Deletes all roles between `clone` and the first `run`, and waits for the hold.
+fn held_after_a_clone(name: &str) -> (Installation, RunningProgram) {
+    let all = Installation::new(name);
+    all.pod.done("clone", &[]);
+    installation::purge(&all.a, "/roles/");
+
+    let running = all.pod.start("run", &[]);
+    let status = all.pod.until("it holds or follows", PATIENCE, |status| {
+        status["state"] == "held" || status["consistent"] == true
+    });
+    assert_eq!(installation::roles(&all.b), installation::ROLES, "{status}");
+    (all, running)
+}
+
+#[test]
+fn the_first_run_after_a_clone_waits_for_consent() {
+    let (all, _running) = held_after_a_clone("cloned-resume");
+
+    all.pod.done("resume", &[]);
+    all.pod.until_caught_up(PATIENCE);
+    all.assert_equal();
+}
+
+#[test]
+fn a_clone_that_the_brake_has_kept_can_be_promoted() {
+    let (all, _running) = held_after_a_clone("cloned-promote");
+
+    all.pod.done("promote", &["--source-lost"]);
+    assert_eq!(installation::roles(&all.b), installation::ROLES);
 }
