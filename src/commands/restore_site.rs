@@ -19,14 +19,13 @@ use driftless_engine::write_admission::Overrides;
 use driftless_journal::relay::blocking;
 use driftless_journal::snapshots;
 use driftless_lifecycle::{
-    ConfiguredSite, LifecycleCommand, Refusal, SiteRole, TimelineFork, TimelineId, TimelineName,
-    TimelineTree, TransitionAction,
+    AdvisedCommand, ConfiguredSite, LifecycleCommand, Refusal, SiteRole, TimelineFork, TimelineId,
+    TimelineName, TimelineTree, TransitionAction,
 };
 use driftless_teleport::cluster_summary::read_authorities;
 use driftless_teleport::rewind_review::{RewindChoices, RewindConsequences, RewindReview};
 use jiff::Timestamp;
 use serde::Serialize;
-use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use crate::backup::damage_scanner::OperatorAcceptedDamage;
@@ -46,7 +45,8 @@ use crate::pipeline_ownership::{self, PipelineOwnership};
 use crate::pitr::journal_inspection::HistoryBound;
 use crate::pitr::restore::{RestoreWriteOptions, restore};
 use crate::pitr::time_resolver::{
-    BackupHistory, JournalHistory, RecoveryTimeOrigin, find_outrun, offer_backup, refuse_outrun,
+    BackupHistory, JournalHistory, RecoveryTimeOrigin, find_outrun, newest_backup_entry,
+    offer_backup, refuse_outrun,
 };
 use crate::recovery::cluster_sites::ClusterSites;
 use crate::recovery::execute::release;
@@ -107,6 +107,22 @@ pub(crate) struct RestoreSource {
     pub chosen: Option<TimelineName>,
 }
 
+/// A hold that the replica, the backup or this machine's cache knows.
+struct WitnessedHold {
+    hold: BrakeHold,
+    /// The command that promotes the replica, if that has the hold.
+    failover: Option<String>,
+}
+
+impl WitnessedHold {
+    fn without_failover(hold: BrakeHold) -> Self {
+        Self {
+            hold,
+            failover: None,
+        }
+    }
+}
+
 impl RestoreSource {
     /// Opens the journal of the `written` pipeline that proves `time`.
     pub(crate) async fn journal(
@@ -126,7 +142,7 @@ impl RestoreSource {
         })
     }
 
-    /// Returns the first disaster in the journal that no operator has accepted.
+    /// Returns the first disaster that no operator has accepted.
     ///
     /// # Errors
     /// Config, if the journal has no state before that disaster.
@@ -138,11 +154,38 @@ impl RestoreSource {
         let state = local.state();
         let progress = local.progress();
         let accepted = progress.complete.and_then(commit_time).max(state.resumed);
-        let noted = state
-            .replica_hold
-            .filter(|(timeline, hold)| *timeline == self.timeline() && Some(hold.since) > accepted)
-            .map(|(_, hold)| hold);
-        Box::pin(self.refuse_earlier_damage(config, noted.clone(), accepted)).await?;
+
+        let began = self.first_snapshot_time().await;
+        let mut witnessed = Vec::new();
+        if began > accepted {
+            witnessed = Box::pin(self.ask_witnesses(config)).await?;
+        }
+        if let Some((timeline, hold)) = state.replica_hold
+            && timeline == self.timeline()
+        {
+            witnessed.push(WitnessedHold::without_failover(hold));
+        }
+
+        // The journal does not show what happened before it began, or in a gap, such as a rollback.
+        witnessed.retain(|WitnessedHold { hold, .. }| {
+            let is_open = hold.accepted.is_none() && Some(hold.since) > accepted;
+            is_open && (Some(onset(hold)) < began || hold.gap_in.is_some())
+        });
+        let unseen = witnessed
+            .iter()
+            .map(|one| &one.hold)
+            .min_by_key(|hold| onset(hold));
+
+        if let Some(hold) = unseen.filter(|hold| Some(onset(hold)) < began) {
+            let mut error = offer_backup(
+                no_time_before(hold, "before this journal began"),
+                &self.reader,
+            );
+            if let Some(command) = witnessed.into_iter().find_map(|one| one.failover) {
+                error = error.with_remedy("Fail over", command);
+            }
+            return Err(error.with_remedy("For the damaged state, add", "--at end"));
+        }
 
         let consent = OperatorAcceptedDamage {
             resumed: state.resumed,
@@ -150,95 +193,61 @@ impl RestoreSource {
             applied: accepted,
         };
         let rules = damage_scanner::rules_of(&self.reader, threshold)?;
-        let found = damage_scanner::first_hold(self.log.clone(), rules, None, consent).await?;
-
-        // The replica has seen more in the gap, such as a rollback.
-        let behind_gap = noted.filter(|hold| hold.gap_in.is_some());
-        let behind_gap = behind_gap.map(|hold| BrakeHold {
-            before: hold.before.or(accepted),
-            ..hold
-        });
-        let first = match (found, behind_gap) {
-            (Some(found), Some(in_gap)) if Some(in_gap.since) < found.before => Some(in_gap),
-            (found, in_gap) => found.or(in_gap),
-        };
+        let mut first = damage_scanner::first_hold(self.log.clone(), rules, None, consent).await?;
+        if let Some(hold) = unseen
+            && first
+                .as_ref()
+                .is_none_or(|seen| Some(onset(hold)) < seen.before)
+        {
+            first = Some(BrakeHold {
+                before: hold.before.or(accepted),
+                ..hold.clone()
+            });
+        }
 
         match first {
-            Some(hold) if hold.before.is_none() => Err(offer_backup(
-                Error::config(format!(
-                    "cannot choose a time: in a gap of the journal, {}",
-                    hold.cause()
-                ))
-                .with_remedy("Find one for `--at`", "driftless history"),
-                &self.reader,
-            )),
-            found => Ok(found),
+            Some(hold) if hold.before.is_none() => {
+                let error = no_time_before(&hold, "in a gap of the journal")
+                    .with_remedy("Find one for `--at`", "driftless history");
+                Err(offer_backup(error, &self.reader))
+            }
+            first => Ok(first),
         }
     }
 
-    /// Fails if a disaster that nobody has accepted began before the journal's first snapshot, as on a new machine.
-    /// Every state of the journal then has that damage. Only the replica, the backup, or a hold that was `noted` here
-    /// can tell. The changes up to the time `accepted` need no judge.
-    async fn refuse_earlier_damage(
-        &self,
-        config: &Config,
-        noted: Option<BrakeHold>,
-        accepted: Option<Timestamp>,
-    ) -> Result<()> {
+    /// Returns when the journal's first snapshot was complete. The restore itself says what is wrong with a journal.
+    async fn first_snapshot_time(&self) -> Option<Timestamp> {
         let ReadOnlyJournal { disk, keys, .. } = self.log.clone();
-        // The restore itself says what is wrong with a journal.
-        let found = blocking("read the history", move || snapshots(&disk, &keys)).await;
-        let first = found
-            .ok()
-            .and_then(|all| commit_time(all.first()?.ended_at));
-        let Some(first) = first.filter(|first| Some(*first) > accepted) else {
-            return Ok(());
-        };
-
-        let (of_replica, of_backup) =
-            tokio::join!(self.replica_holds(config), self.backup_hold(config));
-        let is_earlier = |hold: &BrakeHold| {
-            hold.accepted.is_none()
-                && Some(hold.since) > accepted
-                && hold.before.unwrap_or(hold.since) < first
-        };
-        let of_replica = of_replica?.into_iter().find(is_earlier);
-        let can_fail_over = of_replica.is_some();
-        let Some(hold) = [of_replica, of_backup, noted]
-            .into_iter()
-            .flatten()
-            .find(is_earlier)
-        else {
-            return Ok(());
-        };
-
-        let error = Error::config(format!(
-            "cannot choose a time: before this journal began, {}",
-            hold.cause()
-        ));
-        let mut error = offer_backup(error, &self.reader);
-        if can_fail_over {
-            error = error.with_remedy("Fail over", "driftless promote --source-lost");
-        }
-        Err(error.with_remedy("For the damaged state, add", "--at end"))
+        let all = blocking("read the history", move || snapshots(&disk, &keys)).await;
+        commit_time(all.ok()?.first()?.ended_at)
     }
 
-    async fn replica_holds(&self, config: &Config) -> Result<Vec<BrakeHold>> {
-        let Some(replica) = config.replica_of(&self.reader) else {
-            return Ok(Vec::new());
+    /// Returns the holds that the replica and the backup have for the journal's timeline, as far as they answer.
+    async fn ask_witnesses(&self, config: &Config) -> Result<Vec<WitnessedHold>> {
+        let of_replica = async {
+            let Some(replica) = config.replica_of(&self.reader) else {
+                return Ok(Vec::new());
+            };
+            let sites = ClusterSites::open(config, replica)?;
+            let failover = sites.command(AdvisedCommand::PromoteBeforeDamage(None));
+            let holds = sites.replica_holds(self.timeline()).await;
+
+            Ok::<_, Error>(Vec::from_iter(holds.into_iter().map(|hold| {
+                WitnessedHold {
+                    hold,
+                    failover: Some(failover.clone()),
+                }
+            })))
         };
-        let sites = ClusterSites::open(config, replica)?;
-        Ok(sites.replica_holds(self.timeline()).await)
-    }
+        let (of_replica, newest) =
+            tokio::join!(of_replica, newest_backup_entry(config, &self.reader));
 
-    /// Returns the hold that the backup has recorded for the journal's timeline, if it answers.
-    async fn backup_hold(&self, config: &Config) -> Option<BrakeHold> {
-        let repository = self.reader.backup.as_ref()?.open().ok()?;
-        let asked = timeout(config.timing.limits.answer, Box::pin(repository.head())).await;
-        let head = asked.ok()?.ok()??;
-
-        let is_own = head.timeline() == self.timeline();
-        head.brake.hold.filter(|_| is_own)
+        let of_backup = newest
+            .filter(|newest| newest.timeline() == self.timeline())
+            .and_then(|newest| newest.brake.hold);
+        let mut witnessed = of_replica?;
+        witnessed.extend(of_backup.map(WitnessedHold::without_failover));
+        Ok(witnessed)
     }
 
     fn encoded(&self) -> JournalWithEncoding {
@@ -348,14 +357,17 @@ impl RestoreSource {
         Ok(is_behind.then(|| "the cluster has gone on".to_owned()))
     }
 
-    /// Reviews the state `at` for a destination that has no later one.
+    /// Reviews the state `at` for the destination of `pipeline`, which has no later one.
     pub(crate) async fn review_copy(
         &self,
         config: &Config,
+        pipeline: &PipelineConfig,
         at: &HistoryBound,
         choices: RewindChoices,
     ) -> Result<RewindReview> {
-        let reviewer = RewindReviewer::of_history(self.encoded(), at.clone()).await?;
+        let reviewer = RewindReviewer::new(pipeline)
+            .with_history(self.encoded(), at.clone())
+            .await?;
         self.finish_review(config, reviewer, at, choices).await
     }
 
@@ -703,7 +715,7 @@ impl<'c> SiteRestore<'c> {
             HistoryBound::Position(..) => restored.last.or(restored.snapshot_ended),
             HistoryBound::End => None,
         };
-        let reviewer = RewindReviewer::default()
+        let reviewer = RewindReviewer::new(pipeline)
             .with_site(&scratch, &route, false)
             .await?;
         let review = source
@@ -1049,8 +1061,18 @@ impl<'c> SiteRestore<'c> {
     }
 }
 
+/// Returns the earliest time that is known of the damage of `hold`.
+fn onset(hold: &BrakeHold) -> Timestamp {
+    hold.before.unwrap_or(hold.since)
+}
+
+/// Says that the journal has no state before the damage of `hold`, and `when` that happened.
+fn no_time_before(hold: &BrakeHold, when: &str) -> Error {
+    Error::config(format!("cannot choose a time: {when}, {}", hold.cause()))
+}
+
 /// Adds the way on to an `error` about a journal that has the wanted state, but not all that followed it.
-pub(crate) fn offer_exact(error: Error) -> Error {
+fn offer_exact(error: Error) -> Error {
     error.with_remedy("To do without later locks and keys, add", "--exact")
 }
 

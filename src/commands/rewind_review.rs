@@ -1,5 +1,7 @@
 //! Feeds the review of going back: with the earlier state, and with all that is known of later ones. `promote --at` and
 //! `restore` share it.
+//!
+//! The review sees what the destination sees. A history is not filtered, so its rows pass the pipeline's filter first.
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
@@ -7,11 +9,16 @@ use std::sync::Arc;
 use driftless_backup::DownloadedJournal;
 use driftless_core::endpoint::EndpointSettings;
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{BackendItem, ChangeBatch, LaneClaim, OwnerId, UnixMicros};
+use driftless_core::model::{
+    BackendItem, ChangeBatch, ChangeOp, LaneClaim, OwnerId, RowChange, UnixMicros,
+};
 use driftless_core::page_reader::each_row;
+use driftless_core::row_transform::RowTransform;
 use driftless_core::timing_settings::wall_clock;
 use driftless_journal::JournalReader;
 use driftless_journal::relay::blocking;
+use driftless_teleport::filter;
+use driftless_teleport::filter::filter_rules::FilterRules;
 use driftless_teleport::rewind_review::{RewindChoices, RewindComparison, RewindReview};
 use tracing::subscriber::{NoSubscriber, with_default};
 
@@ -42,8 +49,10 @@ impl JournalWithEncoding {
 }
 
 /// A review that is being made.
-#[derive(Default)]
 pub(crate) struct RewindReviewer {
+    /// The name of the pipeline that writes the destination.
+    pipeline: String,
+    rules: FilterRules,
     rewind: RewindComparison,
     /// The items of a shared destination that are neither in the earlier state nor among the later changes.
     foreign: BTreeMap<Vec<u8>, BackendItem>,
@@ -54,11 +63,23 @@ pub(crate) struct RewindReviewer {
 }
 
 impl RewindReviewer {
-    /// Returns one that also finds [`Self::unrecorded`].
-    pub(crate) fn finding_unrecorded() -> Self {
+    /// Begins a review for the destination of `pipeline`.
+    pub(crate) fn new(pipeline: &PipelineConfig) -> Self {
+        Self {
+            pipeline: pipeline.name.clone(),
+            rules: pipeline.rules.clone(),
+            rewind: RewindComparison::default(),
+            foreign: BTreeMap::new(),
+            unrecorded: None,
+            unread: None,
+        }
+    }
+
+    /// Makes it find [`Self::unrecorded`], too.
+    pub(crate) fn finding_unrecorded(self) -> Self {
         Self {
             unrecorded: Some(ReplicaOnlyItemFinder::default()),
-            ..Self::default()
+            ..self
         }
     }
 
@@ -99,21 +120,21 @@ impl RewindReviewer {
     }
 
     /// Begins with the state that a history has `at` some moment.
-    pub(crate) async fn of_history(
+    pub(crate) async fn with_history(
+        mut self,
         JournalWithEncoding { log, source }: JournalWithEncoding,
         at: HistoryBound,
     ) -> Result<Self> {
         let codec = codec(&*source)?;
+        let filter = self.filter_for(&*source)?;
         quietly(move || {
-            let mut reviewer = Self::default();
-            each_item(
-                &log,
-                &*source,
-                Some(&at),
-                RewindComparison::concerns,
-                |row| reviewer.rewind.earlier(row, &*codec, wall_clock()),
-            )?;
-            Ok(reviewer)
+            let note = |row: RowChange<'_>| {
+                for row in self.filtered(row, &*filter).rows() {
+                    self.rewind.earlier(row, &*codec, wall_clock());
+                }
+            };
+            each_item(&log, &*source, Some(&at), RewindComparison::concerns, note)?;
+            Ok(self)
         })
         .await
     }
@@ -148,14 +169,17 @@ impl RewindReviewer {
         at: UnixMicros,
     ) -> Result<Self> {
         let codec = codec(&*source)?;
+        let filter = self.filter_for(&*source)?;
         let now = wall_clock();
         let note = move |reviewer: &mut Self, batch: &ChangeBatch| {
-            for row in batch.rows().filter(|row| row.at > at) {
-                reviewer.foreign.remove(row.key);
-                if let Some(unrecorded) = &mut reviewer.unrecorded {
-                    unrecorded.note_later(row, &*codec);
+            for captured in batch.rows().filter(|row| row.at > at) {
+                for row in reviewer.filtered(captured, &*filter).rows() {
+                    reviewer.foreign.remove(row.key);
+                    if let Some(unrecorded) = &mut reviewer.unrecorded {
+                        unrecorded.note_later(row, &*codec);
+                    }
+                    reviewer.rewind.later(row, &*codec, now);
                 }
-                reviewer.rewind.later(row, &*codec, now);
             }
         };
 
@@ -175,15 +199,41 @@ impl RewindReviewer {
                 })?;
 
                 let codec = codec(&*source)?;
+                let filter = self.filter_for(&*source)?;
                 self.rewind.begin_later_state();
-                rows.rows()
-                    .for_each(|row| self.rewind.later(row, &*codec, wall_clock()));
+                for captured in rows.rows() {
+                    for row in self.filtered(captured, &*filter).rows() {
+                        self.rewind.later(row, &*codec, wall_clock());
+                    }
+                }
                 Ok(())
             });
             self.unread = self.unread.or(read.err());
             Ok(self)
         })
         .await
+    }
+
+    /// Returns the pipeline's filter, for rows in the encoding of `source`.
+    fn filter_for(&self, source: &dyn EndpointSettings) -> Result<Arc<dyn RowTransform>> {
+        let [of_source, _] =
+            filter::transforms(&self.pipeline, &self.rules, codec(source)?, codec(source)?)?;
+        Ok(of_source)
+    }
+
+    /// Returns what `filter` makes of a `row` of a history: one row, or none.
+    fn filtered(&mut self, row: RowChange<'_>, filter: &dyn RowTransform) -> ChangeBatch {
+        let mut image = ChangeBatch::unpooled();
+        image.push_row(row);
+
+        // A filter refuses to pass a wipe on, but the review must know of it.
+        if row.op != ChangeOp::Clear
+            && let Err(error) = filter.rows(&mut image)
+        {
+            self.unread.get_or_insert(error);
+            image.clear();
+        }
+        image
     }
 
     /// Returns the review, and a warning if it has not seen everything.

@@ -246,6 +246,18 @@ impl Config {
             .collect()
     }
 
+    /// Returns what an advised command needs to choose `cluster`, such as ` -p state`. Empty if the file has no other.
+    pub(crate) fn selector(&self, cluster: &str) -> String {
+        let mut others = self
+            .all_pipelines()
+            .filter(|one| one.cluster_name() != cluster);
+        if others.any(|one| !one.dst.is_topic()) {
+            format!(" -p {cluster}")
+        } else {
+            String::new()
+        }
+    }
+
     /// Returns the cluster whose direction the objects of `pipeline` follow: a bucket holds no record.
     pub(crate) fn cluster_of_objects(&self, pipeline: &ObjectPipelineConfig) -> Option<&str> {
         let replicas = || self.all_pipelines().filter(|one| !one.dst.is_topic());

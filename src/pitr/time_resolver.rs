@@ -443,8 +443,7 @@ pub(crate) async fn find_outrun(
     let own = reader.direction.timeline;
 
     let mut later = None;
-    if let Some(backup) = &reader.backup
-        && let Ok(Ok(Some(head))) = timeout(limits.answer, Box::pin(backup.open()?.head())).await
+    if let Some(head) = newest_backup_entry(config, reader).await
         && (head.timeline() == own || (chosen.is_none() && head.knows(own)))
     {
         later = head.complete.or(Some(head.written));
@@ -464,6 +463,16 @@ pub(crate) async fn find_outrun(
     let end = wait_for_journal(config, reader, log, later).await;
     let end = end.map_err(|error| offer_backup(error, reader))?;
     Ok(end.map(|end| (end, later)))
+}
+
+/// Returns the newest entry of the backup of `reader`, if it has one that answers in time.
+pub(crate) async fn newest_backup_entry(
+    config: &Config,
+    reader: &AnyPipeline,
+) -> Option<BackupEntryManifest> {
+    let repository = reader.backup.as_ref()?.open().ok()?;
+    let asked = timeout(config.timing.limits.answer, Box::pin(repository.head())).await;
+    asked.ok()?.ok()?
 }
 
 /// Adds to an `error` about the journal of `reader` that there is a backup, if there is one.

@@ -82,9 +82,6 @@ impl ClusterSites {
             None => "an unknown address".to_owned(),
         });
 
-        let has_others = config
-            .all_pipelines()
-            .any(|other| !other.dst.is_topic() && other.cluster_name() != name);
         Ok(Self {
             pair: SitePair {
                 pipeline: name.to_owned(),
@@ -94,11 +91,7 @@ impl ClusterSites {
             state_dir: StateDir::new(&config.state_dir, name),
             backup: origin.and_then(|origin| origin.backup.clone()),
             timing: config.timing,
-            selector: if has_others {
-                format!(" -p {name}")
-            } else {
-                String::new()
-            },
+            selector: config.selector(name),
         })
     }
 
@@ -124,6 +117,11 @@ impl ClusterSites {
             timing: config.timing,
             selector: String::new(),
         })
+    }
+
+    /// Returns the command line that carries out `advice` for this cluster, and for no other of the file.
+    pub(crate) fn command(&self, advice: impl std::fmt::Display) -> String {
+        format!("{advice}{}", self.selector)
     }
 
     /// Opens the sites of each cluster of which `config` has a pipeline.

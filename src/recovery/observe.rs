@@ -380,9 +380,9 @@ impl ClusterView {
         ))
     }
 
-    /// Returns the command line that carries out `advice` for this cluster, and for no other of the file.
+    /// See [`ClusterSites::command`].
     pub(crate) fn command(&self, advice: impl std::fmt::Display) -> String {
-        format!("{advice}{}", self.sites.selector)
+        self.sites.command(advice)
     }
 
     /// Whether the backup has answered with an entry.

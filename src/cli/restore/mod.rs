@@ -8,9 +8,8 @@ use std::sync::Arc;
 use driftless_backup::DownloadedJournal;
 use driftless_core::endpoint::EndpointSettings;
 use driftless_core::error::{Error, RemedyCommand, Result};
-use driftless_core::model::{BrakeHold, DataLayout, commit_time};
+use driftless_core::model::{BrakeHold, commit_time};
 use driftless_teleport::cluster_summary::{ClusterSummary, read_authorities};
-use driftless_teleport::filter::{FilterDecision, FilterValueRequirement, ItemFilter};
 use driftless_teleport::rewind_review::{RewindConsequences, RewindReview};
 use jiff::Timestamp;
 use serde::Serialize;
@@ -29,7 +28,7 @@ use crate::cli::result_printer::{ResultPrinter, counted, line, reach};
 use crate::cli::{command_receipts, signals};
 use crate::commands::promote::operator_steps::{RestoredBackendRole, after_restore};
 use crate::commands::restore_site::{
-    RestoreConsent, RestoreSource, SiteRestore, SiteRestoreReport, offer_exact,
+    RestoreConsent, RestoreSource, SiteRestore, SiteRestoreReport,
 };
 use crate::config::{Config, PipelineConfig, aimed};
 use crate::pipeline::command_reports::RestoreReport;
@@ -326,7 +325,7 @@ impl RestoreRun<'_> {
                 let mut review = RewindReview::default();
                 if is_whole && !source.is_end(at) {
                     review = match source
-                        .review_copy(&self.archive.config, at, choices.into())
+                        .review_copy(&self.archive.config, pipeline, at, choices.into())
                         .await
                     {
                         Ok(review) => review,
@@ -341,7 +340,6 @@ impl RestoreRun<'_> {
                             .and(Err(error));
                         }
                     };
-                    refuse_filtered(&review, pipeline)?;
                 }
 
                 let restored = write(RestoreWriteOptions {
@@ -391,34 +389,10 @@ impl RestoreRun<'_> {
     }
 }
 
-/// Whether `pipeline` writes a state on which auth servers can start. Its filter may leave out or replace some items,
-/// as that of a standby does.
+/// Whether `pipeline` writes a state on which the cluster's own auth servers may start. A test cluster gets the exact
+/// state, on which a replay goes on.
 fn is_whole_cluster(pipeline: &PipelineConfig) -> bool {
-    let rules = &pipeline.rules;
-    let is_extract = !rules.include.is_empty() || rules.profile.is_some();
-    let has_other_keys = !rules.rename.is_empty() || rules.pseudonyms.is_some();
-
-    pipeline.dst.layout() == DataLayout::Cluster
-        && !is_extract
-        && !has_other_keys
-        && !pipeline.has_topic()
-}
-
-/// Fails if `review` keeps an item that the filter of `pipeline` would leave out or change. Kept items pass no filter.
-fn refuse_filtered(review: &RewindReview, pipeline: &PipelineConfig) -> Result<()> {
-    let filter = ItemFilter::new(&pipeline.rules)?;
-    let is_filtered = |key: &&Vec<u8>| {
-        filter.verdict(key) != FilterDecision::Take
-            || filter.needs(key) != FilterValueRequirement::Nothing
-    };
-
-    match review.kept.keys().filter(is_filtered).count() {
-        0 => Ok(()),
-        count => Err(offer_exact(Error::config(format!(
-            "cannot restore {}: its filter leaves out or changes {count} of the later locks and keys",
-            pipeline.name
-        )))),
-    }
+    pipeline.is_standby() && !pipeline.has_topic()
 }
 
 /// Says that a restore stops before the damage of `hold`, if there is one.

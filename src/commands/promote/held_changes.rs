@@ -173,7 +173,7 @@ impl PromotionCandidate {
             log: ReadOnlyJournal::of(config, &route.pipeline)?,
             source: Arc::clone(&route.pipeline.src),
         };
-        let reviewer = RewindReviewer::default()
+        let reviewer = RewindReviewer::new(&route.pipeline)
             .with_site(route, route, false)
             .await?
             .with_later(history, since.as_microsecond(), None)

@@ -151,7 +151,8 @@ impl PreparedRewindState {
             log: log.clone(),
             source: Arc::clone(&fill.src),
         };
-        let reviewer = RewindReviewer::finding_unrecorded()
+        let reviewer = RewindReviewer::new(&fill)
+            .finding_unrecorded()
             .with_site(&scratch, route, keeps_foreign)
             .await?;
         let mut reviewer = reviewer
