@@ -51,7 +51,7 @@ use rustix::process::geteuid;
 use status_watch::StatusWatchScreen;
 
 use self::telemetry::LogLineFormat;
-use crate::config::{self, Config};
+use crate::config::{self, Config, PipelineConfig};
 use crate::recovery::replication_direction;
 use crate::state_dir::StateDir;
 use crate::{CheckResult, ProtectionLevel, Replicator};
@@ -512,6 +512,14 @@ fn read(target: &ConfigArgs, load: fn(&Path) -> Result<Config>) -> Result<Config
 fn enter(mut config: Config, target: &ConfigArgs) -> Result<Config> {
     config.select(&target.pipelines)?;
     allocator::fit_to(config.memory);
+
+    if !target.pipelines.is_empty() {
+        let clusters = config
+            .leaders()
+            .into_iter()
+            .map(PipelineConfig::cluster_name);
+        message::advise_clusters_with(clusters.map(|name| config.selector(name)).collect());
+    }
 
     // A pipeline may read the journal in the folder of another one.
     let shared: Vec<_> = config

@@ -26,6 +26,8 @@ pub(crate) struct PipelineSafeguards {
     /// Whether this is a standby in whose replica no cluster has been seen yet.
     pub is_cluster_unseen: bool,
     pub failed_drills: Vec<FailedDrill>,
+    /// See [`Config::selector`].
+    pub selector: String,
 }
 
 /// What the destination of a pipeline is good for.
@@ -119,6 +121,7 @@ impl PipelineSafeguards {
             unfit: cluster.and_then(|cluster| cluster.refusals().pop()),
             is_cluster_unseen: pipeline.is_standby() && cluster.is_none(),
             failed_drills: state.failed_drills,
+            selector: written.selector(pipeline.cluster_name()),
         }
     }
 }

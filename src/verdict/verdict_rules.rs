@@ -313,8 +313,8 @@ impl PipelineVerdictInput<'_> {
             _ => None,
         });
         let mut choices = [
-            RemedyCommand::new("Fail over", "driftless promote --source-lost"),
-            RemedyCommand::new("The source is right", "driftless resume"),
+            self.advise("Fail over", AdvisedCommand::PromoteBeforeDamage(None)),
+            self.advise("The source is right", AdvisedCommand::Resume),
         ];
 
         let mut what = format!("Replication is paused: {}.", hold.cause());
@@ -406,9 +406,7 @@ impl PipelineVerdictInput<'_> {
             .backup
             .as_ref()
             .and_then(|one| one.damage.as_ref());
-        let restore = |purpose, site| {
-            RemedyCommand::new(purpose, AdvisedCommand::Restore(site, None).to_string())
-        };
+        let restore = |purpose, site| self.advise(purpose, AdvisedCommand::Restore(site, None));
 
         let (what, remedies) = match (primary, damage) {
             (Some(primary), _) if self.has_failed() => (
@@ -419,15 +417,12 @@ impl PipelineVerdictInput<'_> {
                 format!("The primary has no replica, and looks damaged: {damage}."),
                 vec![
                     restore("Stop the auth servers, and restore it", primary),
-                    RemedyCommand::new("It was on purpose", "driftless resume"),
+                    self.advise("It was on purpose", AdvisedCommand::Resume),
                 ],
             ),
             _ => (
                 "The primary has no replica.".to_owned(),
-                vec![RemedyCommand::new(
-                    "When the other side answers",
-                    "driftless failback",
-                )],
+                vec![self.advise("When the other side answers", AdvisedCommand::Failback)],
             ),
         };
         self.concern(ConcernKind::NoReplica, what, remedies)
@@ -436,9 +431,9 @@ impl PipelineVerdictInput<'_> {
     fn source_silent(&self) -> ProtectionConcern {
         let recover = match self.best_copy().map(|copy| copy.from) {
             _ if self.is_secondary => None,
-            Some(CopyKind::Replica) => Some(RemedyCommand::new(
+            Some(CopyKind::Replica) => Some(self.advise(
                 "It is lost for good",
-                "driftless promote --source-lost",
+                AdvisedCommand::PromoteBeforeDamage(None),
             )),
             Some(CopyKind::Topic | CopyKind::Backup) | None => None,
         };
@@ -536,7 +531,7 @@ impl PipelineVerdictInput<'_> {
         })?;
 
         let what = "Audit events were changed or deleted. The replica has kept its own.";
-        let clear = RemedyCommand::new("You know who did it", "driftless resume");
+        let clear = self.advise("You know who did it", AdvisedCommand::Resume);
         Some(ProtectionConcern {
             detail: alarm.to_string(),
             ..self.concern(ConcernKind::AuditTampered, what, [clear])
@@ -555,6 +550,11 @@ impl PipelineVerdictInput<'_> {
                 ..self.concern(ConcernKind::DrillFailed, what, again)
             }
         })
+    }
+
+    /// Returns a remedy that changes this pipeline's cluster, and no other of the file.
+    fn advise(&self, purpose: &str, command: AdvisedCommand) -> RemedyCommand {
+        RemedyCommand::new(purpose, format!("{command}{}", self.safeguards.selector))
     }
 
     /// Returns a concern that degrades the cluster, with the pipeline's own reasons as its detail.

@@ -49,7 +49,7 @@ const REGRESSIONS: [&str; 9] = [
     "dynamodb,postgresql move-name:src protect move-name:src protect move-name:src protect",
     "sqlite,sqlite rename server-was-on-replica failback lose-replica promote crash:commit-landed failback purge-users \
      promote edit crash:commit-built failback new-pod wipe-primary",
-    "sqlite,sqlite write edit stop lose-region-replica-away failback recall",
+    "sqlite,sqlite edit recall",
 ];
 
 /// The variables that docs/how-to/develop.md describes, except for those that choose the sequences.

@@ -39,6 +39,14 @@ pub(super) fn advise_backup_with(arguments: String) {
     BACKUP_ARGUMENTS.get_or_init(|| arguments);
 }
 
+/// See [`TerminalStyle::selector`].
+static SELECTOR: OnceLock<String> = OnceLock::new();
+
+/// Lets each advised command that changes a cluster have the `selector` of this command's clusters.
+pub(super) fn advise_clusters_with(selector: String) {
+    SELECTOR.get_or_init(|| selector);
+}
+
 /// A colour of the terminal, by its code in ECMA-48.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum TerminalColour {
@@ -69,6 +77,8 @@ pub(super) struct TerminalStyle {
     pub arguments: Option<&'static str>,
     /// The same to reach the same backup, such as `--identity FILE`.
     pub backup_arguments: Option<&'static str>,
+    /// The same to change no other cluster of the file, such as ` -p state`.
+    pub selector: Option<&'static str>,
 }
 
 impl TerminalStyle {
@@ -80,6 +90,7 @@ impl TerminalStyle {
             columns: terminal_width(stream).map(|width| width.min(MAX_COLUMNS)),
             arguments: ARGUMENTS.get().map(String::as_str),
             backup_arguments: BACKUP_ARGUMENTS.get().map(String::as_str),
+            selector: SELECTOR.get().map(String::as_str),
         }
     }
 
@@ -95,6 +106,7 @@ impl TerminalStyle {
     /// Returns `command` as the reader must type it.
     fn complete(self, command: &str) -> String {
         const READERS: [&str; 4] = ["history", "show", "backup ls", "backup verify"];
+        const WRITERS: [&str; 4] = ["promote", "failback", "resume", "restore"];
 
         let Some(verb) = command.strip_prefix("driftless ") else {
             return command.to_owned();
@@ -102,7 +114,11 @@ impl TerminalStyle {
         let reads_history = READERS.iter().any(|reader| verb.starts_with(reader));
 
         let (own, pipe) = command.split_at(command.find(" | ").unwrap_or(command.len()));
-        let mut words = vec![own];
+        let lacks_cluster =
+            WRITERS.iter().any(|writer| verb.starts_with(writer)) && !own.contains(" -p ");
+        let own = own.to_owned() + self.selector.filter(|_| lacks_cluster).unwrap_or_default();
+
+        let mut words = vec![own.as_str()];
         words.extend(self.arguments);
         words.extend(self.backup_arguments.filter(|_| reads_history));
         words.join(" ") + pipe
@@ -357,6 +373,7 @@ mod tests {
         has_colour: false,
         arguments: None,
         backup_arguments: None,
+        selector: None,
     };
 
     #[test]
@@ -387,24 +404,27 @@ mod tests {
     }
 
     #[test]
-    fn an_advised_command_names_the_file_that_was_given() {
+    fn an_advised_command_names_the_file_and_the_cluster_that_were_given() {
         let mut message = UserMessage::default();
         message.remedies(&[
             RemedyCommand::new("Undo", "driftless show role | tctl create -f"),
             RemedyCommand::new("Accept", "driftless resume"),
+            RemedyCommand::new("Go back", "driftless failback -p east"),
             RemedyCommand::new("Or add", "--force"),
         ]);
 
         let shown = message.render(TerminalStyle {
             arguments: Some("-c a.yaml"),
             backup_arguments: Some("-i key"),
+            selector: Some(" -p east -p west"),
             ..TerminalStyle::default()
         });
         assert_eq!(
             shown,
-            "\n  Undo      driftless show role -c a.yaml -i key | tctl create -f\
-             \n  Accept    driftless resume -c a.yaml\
-             \n  Or add    --force\n"
+            "\n  Undo       driftless show role -c a.yaml -i key | tctl create -f\
+             \n  Accept     driftless resume -p east -p west -c a.yaml\
+             \n  Go back    driftless failback -p east -c a.yaml\
+             \n  Or add     --force\n"
         );
     }
 

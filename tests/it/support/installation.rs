@@ -82,10 +82,7 @@ impl Installation {
 
     /// Starts `run`, and waits until the replica and the journal have the cluster.
     pub fn run(&self) -> RunningProgram {
-        let running = self.pod.start("run", &[]);
-        self.pod.wait("the journal has a snapshot", PATIENCE, || {
-            self.pod.log().contains("has a new snapshot")
-        });
+        let running = run_until_snapshot(&self.pod);
         self.pod.until_caught_up(PATIENCE);
         running
     }
@@ -119,6 +116,15 @@ impl Installation {
     pub fn assert_equal(&self) {
         assert_same(&self.a.dump(now_us()), &self.b.dump(now_us()));
     }
+}
+
+/// Starts the first `run` of `pod`, and waits until its journal has the source.
+pub fn run_until_snapshot(pod: &TestSite) -> RunningProgram {
+    let running = pod.start("run", &[]);
+    pod.wait("the journal has a snapshot", PATIENCE, || {
+        pod.log().contains("has a new snapshot")
+    });
+    running
 }
 
 pub fn role(n: usize) -> String {

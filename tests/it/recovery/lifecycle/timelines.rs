@@ -9,7 +9,8 @@ use crate::support::backup::until_shipped;
 use crate::support::brake::held;
 use crate::support::cluster::item;
 use crate::support::installation::{
-    IN_PLACE, Installation, ROLES, has, moment, purge, put, replicates, role, roles,
+    IN_PLACE, Installation, ROLES, has, moment, purge, put, replace_folder, replicates, role,
+    roles, run_until_snapshot,
 };
 use crate::support::output::{assert_says, follow_advice};
 
@@ -382,58 +383,80 @@ fn a_new_pod_is_led_to_the_backup_and_not_past_the_good_state() {
     assert_eq!(roles(&all.b), ROLES);
 }
 
-#[test]
-fn a_copy_keeps_later_locks_although_the_pipeline_has_a_filter() {
-    let all = Installation::new("filtered-copy").with("  drop: [presence]\n");
-    let running = all.run();
-    let before = moment();
-    all.a.put(&item("/locks/later", &json!({"kind": "lock"})));
-    all.pod
-        .wait("the lock arrives", PATIENCE, || has(&all.b, "/locks/later"));
-    assert!(running.stop(PATIENCE).success());
+/// Leaves out some locks, and all that no cluster needs to start.
+const EXTRACT: &str = "  include: [/locks/, /roles/, /authorities/, /cluster_configuration/, /web/]
+  exclude: [/locks/local]
+";
 
-    let restore = |folder: &str, more: &[&str]| {
-        let copy = SqliteDb::at(all.pod.folder().join(folder));
-        let to = format!("sqlite://{}", copy.folder.display());
-        let options = [&["--to", &to, "--at", &before], more].concat();
-        (all.pod.run("restore", &options), copy)
-    };
-    let (done, copy) = restore("copy", &[]);
-    assert_says(&done, 0, &[]);
-    assert!(has(&copy, "/locks/later"));
-
-    // No lock gets around a filter.
-    all.pod
-        .configure(&format!("{}  exclude: [/locks/]\n", all.yaml));
-    assert_says(&restore("unlocked", &[]).0, 2, &["  --exact\n"]);
-
-    let (done, copy) = restore("unlocked", &["--exact"]);
-    assert_says(&done, 0, &[]);
-    assert!(!has(&copy, "/locks/later"));
+fn put_later_locks(db: &SqliteDb) {
+    let lock = json!({"kind": "lock", "spec": {"message": "plain"}});
+    db.put(&item("/locks/local", &lock));
+    db.put(&item("/locks/prod-later", &lock));
 }
 
-/// Deletes all roles, and replaces the pod under the hold. The new pod's journal has no state with the roles.
-fn pod_that_began_after_the_damage(all: &Installation) -> (TestSite, RunningProgram) {
+/// Returns the key and the message of each lock.
+fn locks(db: &SqliteDb) -> String {
+    db.query(
+        "select key, cast(value as text) ->> '$.spec.message' from kv where key like '/locks/%'",
+    )
+}
+
+#[test]
+fn the_locks_that_a_copy_keeps_pass_the_filter() {
+    let all = Installation::new("filtered-locks")
+        .with(EXTRACT)
+        .with("  rename: [{ from: /locks/prod-, to: /locks/copy- }]\n")
+        .with("  replace: [{ prefix: /locks/, field: spec.message, value: masked }]\n");
+    let running = all.run();
+    let before = moment();
+    put_later_locks(&all.a);
+    replicates(&all.pod, &all.a, &all.b, "/web/later");
+    assert!(running.stop(PATIENCE).success());
+
+    let copy = SqliteDb::at(all.pod.folder().join("copy"));
+    let to = format!("sqlite://{}", copy.folder.display());
+    let restored = all.pod.done("restore", &["--to", &to, "--at", &before]);
+    assert_eq!(locks(&copy), "/locks/copy-later|masked");
+    assert!(!has(&copy, "/web/later"));
+    assert_eq!(restored["rewind"]["kept_locks"], json!(["lock/copy-later"]));
+}
+
+/// Deletes all roles, and waits for the hold.
+fn damage_and_hold(all: &Installation) -> RunningProgram {
     let running = all.run();
     purge(&all.a, "/roles/");
     held(&all.pod);
-    if all.yaml.contains("backup:") {
-        until_shipped(&all.pod);
-    }
+    running
+}
+
+/// Kills the `running` process, and starts a new pod. Under a hold, its journal has no state before the damage.
+fn replace_pod(all: &Installation, running: RunningProgram) -> (TestSite, RunningProgram) {
     running.kill();
 
     let pod = all.new_pod();
-    let running = pod.start("run", &[]);
-    pod.wait("the journal has a snapshot", PATIENCE, || {
-        pod.log().contains("has a new snapshot")
-    });
+    let running = run_until_snapshot(&pod);
     (pod, running)
+}
+
+#[test]
+fn held_locks_pass_the_filter_on_a_new_pod() {
+    let all = Installation::new("filtered-held").with(EXTRACT);
+    let (pod, _running) = replace_pod(&all, damage_and_hold(&all));
+    put_later_locks(&all.a);
+    pod.wait("the journal has the locks", PATIENCE, || {
+        pod.run("history", &["/locks/"])
+            .stdout
+            .contains("prod-later")
+    });
+
+    pod.done("promote", &["--source-lost", "--accept-risk"]);
+    assert_eq!(locks(&all.b), "/locks/prod-later|plain");
 }
 
 #[test]
 fn a_journal_that_began_after_the_damage_sends_a_restore_to_the_replica() {
     let all = Installation::new("young-journal");
-    let (pod, _running) = pod_that_began_after_the_damage(&all);
+    let (pod, _running) = replace_pod(&all, damage_and_hold(&all));
 
     let copy = SqliteDb::at(pod.folder().join("copy"));
     let to = format!("sqlite://{}", copy.folder.display());
@@ -450,10 +473,37 @@ fn a_journal_that_began_after_the_damage_sends_a_restore_to_the_replica() {
 }
 
 #[test]
+fn an_advised_command_leaves_the_other_cluster_of_the_file_alone() {
+    let other = Installation::new("bystander");
+    let all = Installation::new("two-clusters").with(&format!(
+        "- {{ name: other, src: {}, dst: {} }}\n",
+        other.a.yaml(),
+        other.b.yaml()
+    ));
+    let pod = &all.pod;
+    let _running = all.run();
+    pod.wait("both replicas are consistent", PATIENCE, || {
+        pod.log().matches("the replica is consistent").count() > 1
+    });
+    purge(&all.a, "/");
+    held(pod);
+
+    let status = pod.run("status", &[]);
+    assert_says(&status, 0, &["promote --source-lost -p state"]);
+
+    let refused = pod.run("resume", &["-p", "state"]);
+    assert_says(&follow_advice(pod, &refused, &[]), 0, &[]);
+    assert_eq!(roles(&all.b), ROLES);
+    assert_eq!(pod.run("gate", &["-p", "other"]).code, Some(1));
+}
+
+#[test]
 #[ignore = "make test-long"]
 fn a_second_disaster_does_not_hide_one_that_only_the_backup_knows() {
     let all = Installation::new("second-disaster").with_backup();
-    let (pod, running) = pod_that_began_after_the_damage(&all);
+    let running = damage_and_hold(&all);
+    until_shipped(&all.pod);
+    let (pod, running) = replace_pod(&all, running);
     until_shipped(&pod);
     purge(&all.a, "/");
     until_shipped(&pod);
@@ -469,6 +519,37 @@ fn a_second_disaster_does_not_hide_one_that_only_the_backup_knows() {
         &[&in_place[..], &["-i", &all.identity()]].concat(),
     );
     assert_eq!(roles(&all.a), ROLES);
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn a_second_disaster_does_not_hide_a_rollback_in_a_gap() {
+    let all = Installation::new("gap-then-purge");
+    let Installation { pod, a, b, .. } = &all;
+    let dump = pod.folder().join("dump");
+    replace_folder(&a.folder, &dump);
+    let running = all.run();
+    replicates(pod, a, b, "/locks/lost");
+    pod.until_caught_up(PATIENCE);
+    assert!(running.stop(PATIENCE).success());
+
+    replace_folder(&dump, &a.folder);
+    let running = pod.start("run", &[]);
+    held(pod);
+    pod.wait("the capture goes on behind the gap", PATIENCE, || {
+        pod.log().matches("has a new snapshot").count() > 1
+    });
+    purge(a, "/roles/");
+    pod.wait("the journal has the second disaster", PATIENCE, || {
+        pod.run("history", &["/roles/"]).stdout.contains("deleted")
+    });
+    assert!(running.stop(PATIENCE).success());
+
+    let copy = SqliteDb::at(pod.folder().join("copy"));
+    let to = format!("sqlite://{}", copy.folder.display());
+    pod.done("restore", &["--to", &to, "--exact"]);
+    assert!(has(&copy, "/locks/lost"));
+    assert_eq!(roles(&copy), ROLES);
 }
 
 #[test]

@@ -421,6 +421,11 @@ fn an_older_dump_becomes_the_backup_only_once_it_is_accepted() {
         2,
         &["lost the record of its promotion", "--identity"],
     );
+    assert_says(
+        &new_pod.run("restore", &[&IN_PLACE[..], &["--at", "end"]].concat()),
+        2,
+        &["older dump", "--identity"],
+    );
 
     follow_remedy(pod, &["backup"], "may be newer", 2);
     pod.done("backup", &[]);
