@@ -176,6 +176,13 @@ impl BackendInspector for EtcdInspector {
         })
     }
 
+    fn commit_counter(&self) -> BoxedFuture<'_, Option<u64>> {
+        Box::pin(async {
+            let (_, revision) = EtcdRowReader::new(&self.cluster).newest().await?;
+            Ok(revision.try_into().ok())
+        })
+    }
+
     /// A watch from a future revision is silent until etcd gets there. One from a compacted revision fails, so that the
     /// client lists again.
     fn client_obstacle<'a>(&'a self, reached: &'a Checkpoint) -> BoxedFuture<'a, Option<String>> {

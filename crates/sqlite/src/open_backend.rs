@@ -101,6 +101,13 @@ impl BackendInspector for SqliteInspector {
         }))
     }
 
+    fn commit_counter(&self) -> BoxedFuture<'_, Option<u64>> {
+        let reader = self.reader();
+        Box::pin(blocking(move || {
+            Ok(Some(reader.signature()?.counter().into()))
+        }))
+    }
+
     fn damage(&self) -> BoxedFuture<'_, Option<String>> {
         let reader = self.reader();
         Box::pin(blocking(move || {

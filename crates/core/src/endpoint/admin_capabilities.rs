@@ -61,6 +61,12 @@ pub trait BackendInspector: Send + Sync {
         Box::pin(async { Ok(None) })
     }
 
+    /// Returns a number that only a rollback of the source lowers, if the backend has one. `clone` records it, because it
+    /// reaches no checkpoint for [`Self::rollback`].
+    fn commit_counter(&self) -> BoxedFuture<'_, Option<u64>> {
+        Box::pin(async { Ok(None) })
+    }
+
     /// Runs the backend's own integrity check, if it has a cheap one. Returns what is wrong.
     fn damage(&self) -> BoxedFuture<'_, Option<String>> {
         Box::pin(async { Ok(None) })

@@ -75,6 +75,8 @@ pub enum CheckpointMarker<'a> {
     Reset,
     /// The scope of a finished `clone`, and a digest of the keys that it left in the sink: `<scope>/<keys>`.
     Cloned(&'a str),
+    /// The source's commit counter when a `clone` began.
+    Commits(u64),
     /// A server that has written a heartbeat at the source.
     Heartbeat(&'a str),
     /// The hash of the source's identity.
@@ -140,6 +142,7 @@ impl<'a> CheckpointMarker<'a> {
             "replaced" => Some(Self::Replaced),
             "reset" => Some(Self::Reset),
             "cloned" => Some(Self::Cloned(rest)),
+            "commits" => rest.parse().ok().map(Self::Commits),
             "heartbeat" => Some(Self::Heartbeat(rest)),
             "source" => Some(Self::Source(rest)),
             "lineage" => Some(Self::Lineage(rest)),
@@ -199,6 +202,7 @@ impl fmt::Display for CheckpointMarker<'_> {
             Self::Replaced => f.write_str("!replaced"),
             Self::Reset => f.write_str("!reset"),
             Self::Cloned(keys) => write!(f, "!cloned/{keys}"),
+            Self::Commits(counter) => write!(f, "!commits/{counter}"),
             Self::Heartbeat(server) => write!(f, "!heartbeat/{server}"),
             Self::Source(hash) => write!(f, "!source/{hash}"),
             Self::Lineage(text) => write!(f, "!lineage/{text}"),
@@ -239,6 +243,7 @@ mod tests {
             (CheckpointMarker::Ended("table/shard"), "!over/table/shard"),
             (CheckpointMarker::Replaced, "!replaced"),
             (CheckpointMarker::Cloned("x/12"), "!cloned/x/12"),
+            (CheckpointMarker::Commits(9), "!commits/9"),
             (CheckpointMarker::Heartbeat("a/b"), "!heartbeat/a/b"),
             (CheckpointMarker::Source("x"), "!source/x"),
         ];

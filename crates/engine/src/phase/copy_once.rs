@@ -184,6 +184,11 @@ async fn begin(
     let walk = FullScanId::Clone(number);
     let mut upto = vec![(walk.id(), Position::Start)];
     upto.extend(preflight::source_entries(claimed.pipeline).await?);
+    if let Some(source) = &claimed.pipeline.source_identity
+        && let Some(counter) = source.commit_counter().await?
+    {
+        upto.push((CheckpointMarker::Commits(counter).id(), Position::End));
+    }
     let count = claimed.pipeline.settings.parallel.clamp(1, 64);
     let ranges = if is_seeded {
         Vec::new()

@@ -119,7 +119,22 @@ pub async fn rollback(
         return Ok(None);
     };
     let frontier = record.frontier();
-    source.rollback(frontier.lineage(), &frontier.tail()).await
+    if let Some(sign) = source
+        .rollback(frontier.lineage(), &frontier.tail())
+        .await?
+    {
+        return Ok(Some(sign));
+    }
+
+    let cloned = frontier.entries().find_map(|(entry, _)| match entry {
+        CheckpointMarker::Commits(counter) => Some(counter),
+        _ => None,
+    });
+    let Some(cloned) = cloned else {
+        return Ok(None);
+    };
+    let lower = source.commit_counter().await?.filter(|now| *now < cloned);
+    Ok(lower.map(|now| format!("it has had {now} commits, and had {cloned} when it was cloned")))
 }
 
 /// Fails if the source cannot be trusted, unless the operator lets it replace the replica.

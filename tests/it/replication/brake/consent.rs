@@ -236,3 +236,22 @@ fn a_clone_that_the_brake_has_kept_can_be_promoted() {
     all.pod.done("promote", &["--source-lost"]);
     assert_eq!(installation::roles(&all.b), installation::ROLES);
 }
+
+#[test]
+fn a_source_that_went_back_does_not_overwrite_its_clone() {
+    let all = Installation::new("cloned-rollback");
+    let dump = all.pod.folder().join("dump");
+    installation::replace_folder(&all.a.folder, &dump);
+    installation::put(&all.a, "/locks/late");
+    all.pod.done("clone", &[]);
+    installation::replace_folder(&dump, &all.a.folder);
+
+    for command in ["clone", "run"] {
+        assert_says(&all.pod.run(command, &[]), 2, &["when it was cloned"]);
+    }
+    assert!(installation::has(&all.b, "/locks/late"));
+
+    all.pod.done("clone", &["--replace-copy"]);
+    all.assert_equal();
+    let _running = all.run();
+}
