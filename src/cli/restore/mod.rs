@@ -35,6 +35,7 @@ use crate::pipeline::command_reports::RestoreReport;
 use crate::pitr::journal_inspection::HistoryBound;
 use crate::pitr::restore::{RestoreWriteOptions, restore};
 use crate::pitr::time_resolver::{BackupHistory, DefaultRecoveryPoint};
+use crate::recovery::replication_direction::refuse_one_way;
 use crate::registry::codec;
 
 /// One run of the command.
@@ -212,6 +213,12 @@ impl RestoreRun<'_> {
         if options.skip_state {
             return Ok(None);
         }
+        let is_meant_in_place =
+            options.to.as_deref() == Some("src") || (is_named && options.servers_stopped);
+        if is_meant_in_place {
+            refuse_filtered_site(&source.reader.clone().with_dst(Arc::clone(&dst)))?;
+        }
+
         let pipeline = aimed(source.reader.clone(), dst)?;
         let is_reviewed = is_whole_cluster(&pipeline) && !source.is_end(&at);
         if is_reviewed || (is_journal_default && source.is_end(&at)) {
@@ -387,6 +394,19 @@ impl RestoreRun<'_> {
         )?;
         Ok(Some(found))
     }
+}
+
+/// Fails if the filter of `pipeline` keeps a restore from making one of its sites the primary.
+fn refuse_filtered_site(pipeline: &PipelineConfig) -> Result<()> {
+    if !pipeline.is_standby() || refuse_one_way(pipeline).is_ok() {
+        return Ok(());
+    }
+
+    Err(Error::config(format!(
+        "cannot restore {} in place: its filter leaves out or changes items; the history has them all, so remove \
+         `include`, `exclude`, `drop`, `rename` and `replace` from the file, and try again",
+        pipeline.name
+    )))
 }
 
 /// Whether `pipeline` writes a state on which the cluster's own auth servers may start. A test cluster gets the exact
