@@ -19,7 +19,7 @@ use crate::cli::result_printer::{ResultPrinter, line};
 use crate::cli::{command_receipts, signals};
 use crate::commands::gate;
 use crate::commands::promote::PromotionReceipt;
-use crate::config::{BackupKeyring, Config};
+use crate::config::{BackupKeyring, Config, PipelineConfig};
 use crate::pipeline::source_health::SourceHealth;
 use crate::recovery::replication_direction;
 use crate::{FailoverOptions, Overrides, PreparedFailover, Replicator};
@@ -138,6 +138,24 @@ pub(super) async fn promote(
         })?;
     }
     hook.map(|()| ProgramExitCode::Done)
+}
+
+/// Fails if `config` has the standbys of several clusters. A command that was advised for the lost one would give up
+/// the healthy ones too.
+pub(super) fn refuse_unnamed_clusters(config: &Config) -> Result<()> {
+    let mut standbys = config.leaders();
+    standbys.retain(|one| one.is_standby());
+    if standbys.iter().all(|one| one.src.equals(&*standbys[0].src)) {
+        return Ok(());
+    }
+
+    let mut error = Error::config(
+        "cannot promote: the file has several clusters, so name each one that fails over",
+    );
+    for name in standbys.into_iter().map(PipelineConfig::cluster_name) {
+        error = error.with_remedy(format!("For {name}, add"), format!("-p {name}"));
+    }
+    Err(error)
 }
 
 /// Shows the previews of a promotion, asks about them, and prints its receipts.

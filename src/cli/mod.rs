@@ -182,6 +182,9 @@ fn run(command: &CliCommand, printer: ResultPrinter) -> Result<ProgramExitCode> 
                 true if sides.src.is_none() => load_without_source(&sides.target)?,
                 _ => load_sides(sides)?,
             };
+            if sides.target.pipelines.is_empty() {
+                failover_commands::refuse_unnamed_clusters(&config)?;
+            }
             config.standby.operator_role = options
                 .operator_role
                 .clone()
@@ -513,12 +516,10 @@ fn enter(mut config: Config, target: &ConfigArgs) -> Result<Config> {
     config.select(&target.pipelines)?;
     allocator::fit_to(config.memory);
 
-    if !target.pipelines.is_empty() {
-        let clusters = config
-            .leaders()
-            .into_iter()
-            .map(PipelineConfig::cluster_name);
-        message::advise_clusters_with(clusters.map(|name| config.selector(name)).collect());
+    let has_others = |leader: &PipelineConfig| !config.selector(leader.cluster_name()).is_empty();
+    if config.leaders().into_iter().any(has_others) {
+        let options = target.pipelines.iter().map(|name| format!(" -p {name}"));
+        message::advise_pipelines_with(options.collect());
     }
 
     // A pipeline may read the journal in the folder of another one.

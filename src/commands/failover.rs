@@ -6,7 +6,7 @@ use driftless_core::endpoint::PipelineSide;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{DataLayout, TopicPartition};
 use driftless_engine::write_admission::Overrides;
-use driftless_lifecycle::ConfiguredSite;
+use driftless_lifecycle::{AdvisedCommand, ConfiguredSite};
 use futures_util::future::{join_all, try_join_all};
 
 use crate::commands::promote::{
@@ -313,7 +313,10 @@ fn refuse_without_state(written: &Config, view: &ClusterView, to: ConfiguredSite
         "cannot promote {} alone: it follows {state}",
         written.names().join(", ")
     ));
-    Err(error.with_remedy("Fail over the cluster", "driftless promote"))
+    Err(error.with_remedy(
+        "Fail over the cluster",
+        view.command(AdvisedCommand::Promote),
+    ))
 }
 
 /// Fails if promoting the chosen pipelines would give one cluster two live stores. Also fails if a chosen pipeline

@@ -72,9 +72,9 @@ fn lost_items(
     )
 }
 
-/// Returns the command that brings back what a cluster has lost since `before`.
-pub(crate) fn undo_command(before: Timestamp) -> String {
-    format!("driftless show --changed --at {before} --with-secrets | tctl create -f")
+/// Returns the command that brings back what a cluster has lost since `before`. `selector` chooses that cluster.
+pub(crate) fn undo_command(before: Timestamp, selector: &str) -> String {
+    format!("driftless show --changed --at {before} --with-secrets{selector} | tctl create -f")
 }
 
 /// Returns the sentence of `reason` for a reader who has the verdict.
@@ -113,7 +113,7 @@ fn sentence(reason: &StatusReason) -> String {
         StatusReason::Undoable(before, _) => format!(
             "{}; to bring them back, run `{}`, and then `driftless resume`",
             fact(reason),
-            undo_command(*before)
+            undo_command(*before, "")
         ),
         StatusReason::Undone => "the cluster has all of them again".into(),
         StatusReason::HeldDamage(damages) => {

@@ -308,7 +308,8 @@ impl PipelineVerdictInput<'_> {
         let hold = self.hold()?;
         let undo = self.view.reasons.iter().find_map(|reason| match reason {
             StatusReason::Undoable(before, _) => {
-                Some(RemedyCommand::new("Bring them back", undo_command(*before)))
+                let command = undo_command(*before, &self.safeguards.selector);
+                Some(RemedyCommand::new("Bring them back", command))
             }
             _ => None,
         });

@@ -42,8 +42,8 @@ pub(super) fn advise_backup_with(arguments: String) {
 /// See [`TerminalStyle::selector`].
 static SELECTOR: OnceLock<String> = OnceLock::new();
 
-/// Lets each advised command that changes a cluster have the `selector` of this command's clusters.
-pub(super) fn advise_clusters_with(selector: String) {
+/// Lets each advised command for one cluster have the `selector` that has chosen this command's pipelines.
+pub(super) fn advise_pipelines_with(selector: String) {
     SELECTOR.get_or_init(|| selector);
 }
 
@@ -77,7 +77,7 @@ pub(super) struct TerminalStyle {
     pub arguments: Option<&'static str>,
     /// The same to reach the same backup, such as `--identity FILE`.
     pub backup_arguments: Option<&'static str>,
-    /// The same to change no other cluster of the file, such as ` -p state`.
+    /// The same to reach no other cluster of the file, such as ` -p state`.
     pub selector: Option<&'static str>,
 }
 
@@ -106,7 +106,9 @@ impl TerminalStyle {
     /// Returns `command` as the reader must type it.
     fn complete(self, command: &str) -> String {
         const READERS: [&str; 4] = ["history", "show", "backup ls", "backup verify"];
-        const WRITERS: [&str; 4] = ["promote", "failback", "resume", "restore"];
+        const OF_ONE_CLUSTER: [&str; 6] = [
+            "promote", "failback", "resume", "restore", "history", "show",
+        ];
 
         let Some(verb) = command.strip_prefix("driftless ") else {
             return command.to_owned();
@@ -115,7 +117,7 @@ impl TerminalStyle {
 
         let (own, pipe) = command.split_at(command.find(" | ").unwrap_or(command.len()));
         let lacks_cluster =
-            WRITERS.iter().any(|writer| verb.starts_with(writer)) && !own.contains(" -p ");
+            OF_ONE_CLUSTER.iter().any(|one| verb.starts_with(one)) && !own.contains(" -p ");
         let own = own.to_owned() + self.selector.filter(|_| lacks_cluster).unwrap_or_default();
 
         let mut words = vec![own.as_str()];
@@ -421,7 +423,7 @@ mod tests {
         });
         assert_eq!(
             shown,
-            "\n  Undo       driftless show role -c a.yaml -i key | tctl create -f\
+            "\n  Undo       driftless show role -p east -p west -c a.yaml -i key | tctl create -f\
              \n  Accept     driftless resume -p east -p west -c a.yaml\
              \n  Go back    driftless failback -p east -c a.yaml\
              \n  Or add     --force\n"

@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use driftless_core::model::TopicPartition;
 use driftless_objects::object_layout::ObjectLayout;
 use driftless_teleport::cert_authority::CertAuthority;
 use driftless_teleport::change_freeze::{TeleportWriterRole, shell_word, unlock};
@@ -85,9 +86,11 @@ pub(super) fn all(
         roles,
         receipt.failback,
     ));
+
+    let selector = config.selector(TopicPartition::pipeline(&receipt.pipeline));
     all.push(step(
-        "Nothing replicates the cluster now. When the old backend answers, make it the replica, with the same \
-         file: `driftless failback`.",
+        format!("Nothing replicates the cluster now. When the old backend answers, make it the replica, with the same \
+         file: `driftless failback{selector}`."),
         [],
     ));
     all

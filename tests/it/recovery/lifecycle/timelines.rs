@@ -9,7 +9,7 @@ use crate::support::backup::until_shipped;
 use crate::support::brake::held;
 use crate::support::cluster::item;
 use crate::support::installation::{
-    IN_PLACE, Installation, ROLES, has, moment, purge, put, replace_folder, replicates, role,
+    IN_PLACE, Installation, ROLES, gate, has, moment, purge, put, replace_folder, replicates, role,
     roles, run_until_snapshot,
 };
 use crate::support::output::{assert_says, follow_advice};
@@ -421,6 +421,28 @@ fn the_locks_that_a_copy_keeps_pass_the_filter() {
     assert_eq!(restored["rewind"]["kept_locks"], json!(["lock/copy-later"]));
 }
 
+#[test]
+fn a_filter_does_not_turn_a_restore_in_place_into_a_copy() {
+    let all = Installation::new("filtered-in-place");
+    all.pod.configure(&format!("{}{EXTRACT}", all.yaml));
+    let running = all.run();
+    let before = moment();
+    replicates(&all.pod, &all.a, &all.b, "/roles/backdoor/params");
+    assert!(running.stop(PATIENCE).success());
+
+    let in_place = [&IN_PLACE[..], &["--at", &before]].concat();
+    assert_says(
+        &all.pod.run("restore", &in_place),
+        2,
+        &["in place", "`exclude`"],
+    );
+
+    all.pod.configure(&all.yaml);
+    all.pod.done("restore", &in_place);
+    assert_eq!(roles(&all.b), ROLES);
+    assert_eq!(gate(&all.pod), Some(0));
+}
+
 /// Deletes all roles, and waits for the hold.
 fn damage_and_hold(all: &Installation) -> RunningProgram {
     let running = all.run();
@@ -491,8 +513,13 @@ fn an_advised_command_leaves_the_other_cluster_of_the_file_alone() {
     let status = pod.run("status", &[]);
     assert_says(&status, 0, &["promote --source-lost -p state"]);
 
+    // The log advises this for the pipeline that it names.
+    let unnamed = pod.run("promote", &["--source-lost"]);
+    assert_says(&unnamed, 2, &["  -p state\n", "  -p other\n"]);
+
     let refused = pod.run("resume", &["-p", "state"]);
-    assert_says(&follow_advice(pod, &refused, &[]), 0, &[]);
+    let promoted = follow_advice(pod, &refused, &[]);
+    assert_says(&promoted, 0, &["`driftless failback -p state`"]);
     assert_eq!(roles(&all.b), ROLES);
     assert_eq!(pod.run("gate", &["-p", "other"]).code, Some(1));
 }
