@@ -39,7 +39,7 @@ const USUAL_BACKENDS: &str =
     "sqlite,sqlite,sqlite,sqlite,sqlite,postgresql,postgresql,etcd,etcd,dynamodb";
 
 /// Sequences that have failed once, and that few seeds draw. A whole run begins with them.
-const REGRESSIONS: [&str; 9] = [
+const REGRESSIONS: [&str; 10] = [
     "dynamodb,dynamodb promote-source-lost failback revert promote roll-back-primary promote",
     "sqlite,sqlite,logs rename",
     "sqlite,sqlite server-on-replica",
@@ -50,6 +50,7 @@ const REGRESSIONS: [&str; 9] = [
     "sqlite,sqlite rename server-was-on-replica failback lose-replica promote crash:commit-landed failback purge-users \
      promote edit crash:commit-built failback new-pod wipe-primary",
     "sqlite,sqlite edit recall",
+    "sqlite,sqlite purge-after-clone",
 ];
 
 /// The variables that docs/how-to/develop.md describes, except for those that choose the sequences.

@@ -30,7 +30,7 @@ impl ChaosWorld {
     }
 
     /// Types a command, and again if it crashes.
-    fn type_command(&mut self, line: &str) -> CommandResult {
+    pub fn type_command(&mut self, line: &str) -> CommandResult {
         let limits = self.limits();
         if let Some(crash) = self.next_crash.take() {
             let result = self.machine().command(line, limits, Some(crash));

@@ -148,6 +148,8 @@ pub enum ChaosStep {
     Spoil,
     /// A purge is accepted, and another follows at once. Then both histories are restored.
     PurgeTwice,
+    /// Both machines stop, `clone` updates the replica, and all roles are deleted before the next `run`.
+    PurgeAfterClone,
     /// The other machine takes over, and the cluster writes. Then an earlier moment is restored on the first.
     HandOver,
     /// The primary is lost with both machines, and the operator promotes an outdated replica on a new one.
@@ -232,6 +234,7 @@ const STEPS: &[(&str, ChaosStep, [usize; 3])] = {
         ("lose-replica", Strike(Replica, Lose), [2, 1, 2]),
         ("spoil", Spoil, [1, 0, 0]),
         ("purge-twice", PurgeTwice, [1, 0, 0]),
+        ("purge-after-clone", PurgeAfterClone, [1, 0, 0]),
         ("hand-over", HandOver, [1, 0, 0]),
         (
             "lose-region-replica-away",
@@ -401,6 +404,7 @@ impl ChaosSequence {
                 (
                     ChaosStep::Strike(TargetRole::Primary, _)
                     | ChaosStep::PurgeTwice
+                    | ChaosStep::PurgeAfterClone
                     | ChaosStep::Disconnect(TargetRole::Primary, _),
                     _,
                 ) => ExpectedSituation::Struck,

@@ -205,6 +205,7 @@ impl ChaosWorld {
             step,
             ChaosStep::Strike(..)
                 | ChaosStep::PurgeTwice
+                | ChaosStep::PurgeAfterClone
                 | ChaosStep::HandOver
                 | ChaosStep::Disconnect(..)
                 | ChaosStep::LoseRegion(_)
@@ -222,6 +223,7 @@ impl ChaosWorld {
             ChaosStep::Strike(TargetRole::Replica, disaster) => self.strike_replica(disaster),
             ChaosStep::Spoil => self.spoil()?,
             ChaosStep::PurgeTwice => self.purge_twice()?,
+            ChaosStep::PurgeAfterClone => self.purge_after_clone()?,
             ChaosStep::HandOver => self.hand_over()?,
             ChaosStep::LoseRegion(lag) => self.lose_region(lag)?,
             ChaosStep::UseReplica(server) => self.use_replica(server)?,
@@ -591,6 +593,29 @@ impl ChaosWorld {
         self.strike_primary(DisasterKind::Purge(CriticalClass::Roles))?;
         self.await_backup()?;
         self.judge_default_restores(accepted);
+        Ok(())
+    }
+
+    /// The copy of a `clone` has no position, so only the first resync can see what is missing.
+    fn purge_after_clone(&mut self) -> OracleResult {
+        if !self.is_replicating() {
+            return Ok(());
+        }
+        self.protect()?;
+        self.await_backup()?;
+        self.go_to_owner();
+        self.machines.iter_mut().for_each(ChaosMachine::stop);
+
+        let cloned = self.type_command("clone");
+        if !cloned.is_success() {
+            return self.abort(ViolationKind::DeadEnd, cloned.summary());
+        }
+        self.strike_primary(DisasterKind::Purge(CriticalClass::Roles))?;
+
+        self.machine().start();
+        if self.damage.is_some() {
+            self.await_hold()?;
+        }
         Ok(())
     }
 
