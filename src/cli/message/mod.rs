@@ -418,13 +418,13 @@ mod tests {
         let shown = message.render(TerminalStyle {
             arguments: Some("-c a.yaml"),
             backup_arguments: Some("-i key"),
-            selector: Some(" -p east -p west"),
+            selector: Some(" -p west"),
             ..TerminalStyle::default()
         });
         assert_eq!(
             shown,
-            "\n  Undo       driftless show role -p east -p west -c a.yaml -i key | tctl create -f\
-             \n  Accept     driftless resume -p east -p west -c a.yaml\
+            "\n  Undo       driftless show role -p west -c a.yaml -i key | tctl create -f\
+             \n  Accept     driftless resume -p west -c a.yaml\
              \n  Go back    driftless failback -p east -c a.yaml\
              \n  Or add     --force\n"
         );
