@@ -83,6 +83,9 @@ pub(super) async fn promote(
         .await?;
         given = confirm(&failover, given, &mut dialogue)?;
     }
+    if given.source_lost && options.sides.target.pipelines.is_empty() {
+        refuse_unnamed_clusters(replicator.config())?;
+    }
     let print = |receipt: &PromotionReceipt| dialogue.print(receipt);
 
     if options.dry_run {
@@ -140,9 +143,9 @@ pub(super) async fn promote(
     hook.map(|()| ProgramExitCode::Done)
 }
 
-/// Fails if `config` has the standbys of several clusters. A command that was advised for the lost one would give up
+/// Fails if `config` has the standbys of several clusters. To give up the source of the lost one must not give up
 /// the healthy ones too.
-pub(super) fn refuse_unnamed_clusters(config: &Config) -> Result<()> {
+fn refuse_unnamed_clusters(config: &Config) -> Result<()> {
     let mut standbys = config.leaders();
     standbys.retain(|one| one.is_standby());
     if standbys.iter().all(|one| one.src.equals(&*standbys[0].src)) {
@@ -150,7 +153,7 @@ pub(super) fn refuse_unnamed_clusters(config: &Config) -> Result<()> {
     }
 
     let mut error = Error::config(
-        "cannot promote: the file has several clusters, so name each one that fails over",
+        "cannot promote: the file has several clusters, so name each one whose source is lost",
     );
     for name in standbys.into_iter().map(PipelineConfig::cluster_name) {
         error = error.with_remedy(format!("For {name}, add"), format!("-p {name}"));

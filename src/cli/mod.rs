@@ -182,9 +182,6 @@ fn run(command: &CliCommand, printer: ResultPrinter) -> Result<ProgramExitCode> 
                 true if sides.src.is_none() => load_without_source(&sides.target)?,
                 _ => load_sides(sides)?,
             };
-            if sides.target.pipelines.is_empty() {
-                failover_commands::refuse_unnamed_clusters(&config)?;
-            }
             config.standby.operator_role = options
                 .operator_role
                 .clone()

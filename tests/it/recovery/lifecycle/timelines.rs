@@ -513,9 +513,11 @@ fn an_advised_command_leaves_the_other_cluster_of_the_file_alone() {
     let status = pod.run("status", &[]);
     assert_says(&status, 0, &["promote --source-lost -p state"]);
 
-    // The log advises this for the pipeline that it names.
-    let unnamed = pod.run("promote", &["--source-lost"]);
-    assert_says(&unnamed, 2, &["  -p state\n", "  -p other\n"]);
+    // The log advises the first for the pipeline that it names.
+    for option in ["--source-lost", "--yes"] {
+        let unnamed = pod.run("promote", &[option]);
+        assert_says(&unnamed, 2, &["  -p state\n", "  -p other\n"]);
+    }
 
     let refused = pod.run("resume", &["-p", "state"]);
     let promoted = follow_advice(pod, &refused, &[]);
