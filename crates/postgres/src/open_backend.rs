@@ -215,6 +215,20 @@ impl BackendInspector for PostgresInspector {
         })
     }
 
+    fn commit_counter(&self) -> BoxedFuture<'_, Option<u64>> {
+        Box::pin(admin::rollback_detection::next_transaction(
+            &self.endpoint,
+            &self.options,
+        ))
+    }
+
+    fn is_reloaded_since(&self, counter: u64) -> BoxedFuture<'_, bool> {
+        Box::pin(admin::rollback_detection::is_reloaded_since(
+            &self.endpoint,
+            counter,
+        ))
+    }
+
     fn server_findings<'a>(
         &'a self,
         storage: &'a serde_json::Value,

@@ -67,6 +67,12 @@ pub trait BackendInspector: Send + Sync {
         Box::pin(async { Ok(None) })
     }
 
+    /// Returns whether the source has rows, and has got all of them since its [`Self::commit_counter`] was `counter`.
+    /// That shows a dump which was loaded in ordinary commits. False if the backend does not know.
+    fn is_reloaded_since(&self, _counter: u64) -> BoxedFuture<'_, bool> {
+        Box::pin(async { Ok(false) })
+    }
+
     /// Runs the backend's own integrity check, if it has a cheap one. Returns what is wrong.
     fn damage(&self) -> BoxedFuture<'_, Option<String>> {
         Box::pin(async { Ok(None) })

@@ -133,6 +133,11 @@ pub async fn rollback(
     let Some(cloned) = cloned else {
         return Ok(None);
     };
+    if source.is_reloaded_since(cloned).await? {
+        let sign = "all items were loaded anew, and none is left from when it was cloned";
+        return Ok(Some(sign.to_owned()));
+    }
+
     let lower = source.commit_counter().await?.filter(|now| *now < cloned);
     Ok(lower.map(|now| format!("it has had {now} commits, and had {cloned} when it was cloned")))
 }

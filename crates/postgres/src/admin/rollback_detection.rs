@@ -1,7 +1,8 @@
 //! Finds the signs that a source was restored from a backup, or has lost transactions in a failover.
 //!
 //! A dump is restored into new objects, and a standby is promoted into a new timeline. A base backup that is simply
-//! started keeps both. It looks like a server after a crash, but has no slot.
+//! started keeps both. It looks like a server after a crash, but has no slot. A dump that is loaded into the same table
+//! shows in the stream. After a `clone` there is no stream yet, and only the age of the rows tells.
 
 use std::fmt;
 
@@ -74,13 +75,7 @@ impl ServerWalHistory {
             })
         });
         match answer {
-            // A managed service may lack these functions.
-            Err(error)
-                if error.code() == Some(&SqlState::UNDEFINED_FUNCTION)
-                    || error.code() == Some(&SqlState::FEATURE_NOT_SUPPORTED) =>
-            {
-                Ok(Self::default())
-            }
+            Err(error) if is_unsupported(&error) => Ok(Self::default()),
             found => found
                 .map_err(|error| translate(&error, "read the timeline of the PostgreSQL server")),
         }
@@ -164,6 +159,62 @@ pub(crate) async fn next_lineage(
         tokio::time::sleep(options.timing.periods.tick).await;
     }
     Ok(None)
+}
+
+/// Returns a transaction id, with its epoch, that is higher than those of all rows in Teleport's table. `None` if there
+/// is no such row, and for any other table.
+pub(crate) async fn next_transaction(
+    endpoint: &PostgresConnector,
+    options: &PostgresOptions,
+) -> Result<Option<u64>> {
+    const SQL: &str =
+        "select pg_catalog.txid_snapshot_xmax(pg_catalog.txid_current_snapshot()) from kv limit 1";
+
+    if options.layout != DataLayout::Cluster || options.is_audit {
+        return Ok(None);
+    }
+
+    let client = endpoint.borrow().await?;
+    let ids = client.values::<i64>(SQL, &[]).await;
+    client.give_back();
+
+    match ids {
+        Ok(ids) => Ok(ids.first().and_then(|id| u64::try_from(*id).ok())),
+        Err(error) if is_missing(&error) => Ok(None),
+        Err(error) => Err(translate(&error, "read the id of the next transaction")),
+    }
+}
+
+/// Returns whether Teleport's table has rows, and none that is older than the `transaction`. A cluster leaves its name
+/// and most authorities alone for months.
+pub(crate) async fn is_reloaded_since(
+    endpoint: &PostgresConnector,
+    transaction: u64,
+) -> Result<bool> {
+    const SQL: &str = "select exists (select from kv) and not exists \
+        (select from kv where pg_catalog.age(xmin) > pg_catalog.age($1::pg_catalog.xid))";
+
+    // A row has its transaction's id without the epoch.
+    let id = (transaction % (1 << 32)).to_string();
+    let client = endpoint.borrow().await?;
+    let answer = client.value(SQL, &[&id.as_str()]).await;
+    client.give_back();
+
+    match answer {
+        Err(error) if is_missing(&error) => Ok(false),
+        answer => answer.map_err(|error| translate(&error, "read the age of the source's rows")),
+    }
+}
+
+/// Whether the server lacks a function, as a managed service may.
+fn is_unsupported(error: &tokio_postgres::Error) -> bool {
+    error.code() == Some(&SqlState::UNDEFINED_FUNCTION)
+        || error.code() == Some(&SqlState::FEATURE_NOT_SUPPORTED)
+}
+
+/// The same, or it lacks Teleport's table. Other checks report that.
+fn is_missing(error: &tokio_postgres::Error) -> bool {
+    is_unsupported(error) || error.code() == Some(&SqlState::UNDEFINED_TABLE)
 }
 
 /// Returns the sign that the database lacks changes up to `reached`. Its lineage was `known` then, and is `now`.
