@@ -514,7 +514,7 @@ fn enter(mut config: Config, target: &ConfigArgs) -> Result<Config> {
     allocator::fit_to(config.memory);
 
     let has_others = |leader: &PipelineConfig| !config.selector(leader.cluster_name()).is_empty();
-    if config.leaders().into_iter().any(has_others) {
+    if !target.pipelines.is_empty() && config.leaders().into_iter().any(has_others) {
         let options = target.pipelines.iter().map(|name| format!(" -p {name}"));
         message::advise_pipelines_with(options.collect());
     }

@@ -70,6 +70,10 @@ pub(crate) fn may_come_from(lanes: &[Checkpoint], identity: &str) -> bool {
     !is_recorded || lanes.iter().any(|lane| lane.names(&source(identity)))
 }
 
+fn in_all(lanes: &[Checkpoint], partition: &PartitionId) -> bool {
+    lanes.iter().all(|lane| lane.names(partition))
+}
+
 /// Returns the partitions that a new generation removes from the lanes' checkpoints.
 pub(crate) fn obsolete_entries(lanes: &[Checkpoint]) -> Vec<PartitionId> {
     let stays = |name: &PartitionId| {
@@ -95,16 +99,15 @@ pub fn plan(lanes: &[Checkpoint], extent: &str, lost: bool, foreign: bool) -> Se
     let newest = generation(lanes);
     let snapshot = FullScanId::Snapshot(newest).id();
     let sweep = FullScanId::Sweep(newest).id();
-    let in_all = |partition: &PartitionId| lanes.iter().all(|lane| lane.names(partition));
-    let pinned = newest > 0 && in_all(&snapshot);
-    let covered = in_all(&scope(extent));
+    let pinned = newest > 0 && in_all(lanes, &snapshot);
+    let covered = in_all(lanes, &scope(extent));
     if !pinned || lost || !covered || is_replaced(lanes) {
         return SessionPlan::Begin {
             generation: newest + 1,
             resync: foreign || lanes.iter().any(has_data),
         };
     }
-    let resyncs = in_all(&sweep);
+    let resyncs = in_all(lanes, &sweep);
     let ended = |partition: &PartitionId| *met.get(partition) == Position::End;
     match (resyncs, ended(&snapshot), ended(&sweep)) {
         (false, true, _) | (true, true, true) => SessionPlan::Follow,
@@ -124,12 +127,10 @@ pub fn was_consistent(lanes: &[Checkpoint]) -> bool {
 
 /// Returns whether the sink has the complete copy of a `clone`, which no generation or only the first one has touched.
 pub(crate) fn is_cloned(lanes: &[Checkpoint]) -> bool {
-    let in_all = |entry: PartitionId| lanes.iter().all(|lane| lane.names(&entry));
-
-    in_all(CheckpointMarker::Loaded.id())
+    in_all(lanes, &CheckpointMarker::Loaded.id())
         && match generation(lanes) {
             0 => true,
-            1 => in_all(FullScanId::Sweep(1).id()),
+            1 => in_all(lanes, &FullScanId::Sweep(1).id()),
             _ => false,
         }
 }

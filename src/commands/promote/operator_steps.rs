@@ -88,11 +88,11 @@ pub(super) fn all(
     ));
 
     let selector = config.selector(TopicPartition::pipeline(&receipt.pipeline));
-    all.push(step(
-        format!("Nothing replicates the cluster now. When the old backend answers, make it the replica, with the same \
-         file: `driftless failback{selector}`."),
-        [],
-    ));
+    let failback = format!(
+        "Nothing replicates the cluster now. When the old backend answers, make it the replica, \
+         with the same file: `driftless failback{selector}`."
+    );
+    all.push(step(failback, []));
     all
 }
 
