@@ -13,14 +13,12 @@ use crate::cli::result_printer::{counted, number};
 #[cfg(feature = "sqlite")]
 use crate::commands::drill::DrillReport;
 use crate::commands::resume::{BrakeHoldPreview, HeldChanges};
+use crate::pipeline::command_reports::{LISTED_NAMES, some_of};
 use crate::verdict::span;
 use crate::{
     FailbackReport, OperatorStep, OverwrittenItems, PromotionReceipt, ReplicaObjectCounts,
     RunningClusterEvidence, SourceHealth,
 };
-
-/// LIMIT: how many names a field shows. After a wipe, every user may be among them.
-const NAMES: usize = 20;
 
 /// Says what a promotion did, or would do.
 pub(super) fn promotion(receipt: &PromotionReceipt) -> UserMessage {
@@ -448,7 +446,7 @@ pub(super) fn rewind(consequences: &RewindConsequences) -> UserMessage {
 
     let mut message = UserMessage::default();
     for (label, names, advice) in lists.into_iter().filter(|list| !list.1.is_empty()) {
-        let rest = if names.len() > NAMES {
+        let rest = if names.len() > LISTED_NAMES {
             ", see `driftless history`"
         } else {
             ""
@@ -466,14 +464,6 @@ pub(super) fn rewind(consequences: &RewindConsequences) -> UserMessage {
         (None, _) => {}
     }
     message
-}
-
-/// Returns the first of `names`, and how many more there are.
-fn some_of(names: &[String]) -> String {
-    match names.split_at_checked(NAMES) {
-        Some((first, rest @ [_, ..])) => format!("{} and {} more", first.join(", "), rest.len()),
-        _ => names.join(", "),
-    }
 }
 
 #[cfg(feature = "sqlite")]

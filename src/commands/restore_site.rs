@@ -31,7 +31,7 @@ use tokio_util::sync::CancellationToken;
 use crate::backup::damage_scanner::OperatorAcceptedDamage;
 use crate::backup::{self, backup_history, damage_scanner};
 use crate::commands::rewind_review::{
-    JournalWithEncoding, RewindReviewer, add_kept, scratch_route,
+    JournalWithEncoding, RewindReviewer, StateAge, add_kept, scratch_route,
 };
 use crate::config::{AnyPipeline, BackupConfig, BackupKeyring, Config, PipelineConfig};
 use crate::daemon::command_lock::CommandLock;
@@ -107,20 +107,11 @@ pub(crate) struct RestoreSource {
     pub chosen: Option<TimelineName>,
 }
 
-/// A hold that the replica, the backup or this machine's cache knows.
-struct WitnessedHold {
-    hold: BrakeHold,
-    /// The command that promotes the replica, if that has the hold.
-    failover: Option<String>,
-}
-
-impl WitnessedHold {
-    fn without_failover(hold: BrakeHold) -> Self {
-        Self {
-            hold,
-            failover: None,
-        }
-    }
+/// The holds that others know of a journal's timeline.
+#[derive(Default)]
+struct WitnessedHolds {
+    of_replica: Vec<BrakeHold>,
+    of_backup: Option<BrakeHold>,
 }
 
 impl RestoreSource {
@@ -156,24 +147,26 @@ impl RestoreSource {
         let accepted = progress.complete.and_then(commit_time).max(state.resumed);
 
         let began = self.first_snapshot_time().await;
-        let mut witnessed = Vec::new();
+        let mut witnessed = WitnessedHolds::default();
         if began > accepted {
             witnessed = Box::pin(self.ask_witnesses(config)).await?;
         }
-        if let Some((timeline, hold)) = state.replica_hold
-            && timeline == self.timeline()
-        {
-            witnessed.push(WitnessedHold::without_failover(hold));
-        }
+        let cached = state
+            .replica_hold
+            .filter(|(timeline, _)| *timeline == self.timeline())
+            .map(|(_, hold)| hold);
 
         // The journal does not show what happened before it began, or in a gap, such as a rollback.
-        witnessed.retain(|WitnessedHold { hold, .. }| {
+        let is_unseen = |hold: &BrakeHold| {
             let is_open = hold.accepted.is_none() && Some(hold.since) > accepted;
             is_open && (Some(onset(hold)) < began || hold.gap_in.is_some())
-        });
+        };
         let unseen = witnessed
+            .of_replica
             .iter()
-            .map(|one| &one.hold)
+            .chain(&witnessed.of_backup)
+            .chain(&cached)
+            .filter(|hold| is_unseen(hold))
             .min_by_key(|hold| onset(hold));
 
         if let Some(hold) = unseen.filter(|hold| Some(onset(hold)) < began) {
@@ -181,7 +174,10 @@ impl RestoreSource {
                 no_time_before(hold, "before this journal began"),
                 &self.reader,
             );
-            if let Some(command) = witnessed.into_iter().find_map(|one| one.failover) {
+            if witnessed.of_replica.iter().any(is_unseen)
+                && let Some(sites) = self.sites(config)?
+            {
+                let command = sites.command(AdvisedCommand::PromoteBeforeDamage(None));
                 error = error.with_remedy("Fail over", command);
             }
             return Err(error.with_remedy("For the damaged state, add", "--at end"));
@@ -223,31 +219,34 @@ impl RestoreSource {
     }
 
     /// Returns the holds that the replica and the backup have for the journal's timeline, as far as they answer.
-    async fn ask_witnesses(&self, config: &Config) -> Result<Vec<WitnessedHold>> {
+    async fn ask_witnesses(&self, config: &Config) -> Result<WitnessedHolds> {
+        let sites = self.sites(config)?;
         let of_replica = async {
-            let Some(replica) = config.replica_of(&self.reader) else {
-                return Ok(Vec::new());
-            };
-            let sites = ClusterSites::open(config, replica)?;
-            let failover = sites.command(AdvisedCommand::PromoteBeforeDamage(None));
-            let holds = sites.replica_holds(self.timeline()).await;
-
-            Ok::<_, Error>(Vec::from_iter(holds.into_iter().map(|hold| {
-                WitnessedHold {
-                    hold,
-                    failover: Some(failover.clone()),
-                }
-            })))
+            match &sites {
+                Some(sites) => sites.replica_holds(self.timeline()).await,
+                None => Vec::new(),
+            }
         };
         let (of_replica, newest) =
             tokio::join!(of_replica, newest_backup_entry(config, &self.reader));
 
+        // The journal alone may do, so a backup that cannot be opened is only silent.
         let of_backup = newest
+            .unwrap_or_default()
             .filter(|newest| newest.timeline() == self.timeline())
             .and_then(|newest| newest.brake.hold);
-        let mut witnessed = of_replica?;
-        witnessed.extend(of_backup.map(WitnessedHold::without_failover));
-        Ok(witnessed)
+        Ok(WitnessedHolds {
+            of_replica,
+            of_backup,
+        })
+    }
+
+    /// Opens the cluster's sites, if it has a replica.
+    fn sites(&self, config: &Config) -> Result<Option<ClusterSites>> {
+        let replica = config.replica_of(&self.reader);
+        replica
+            .map(|one| ClusterSites::open(config, one))
+            .transpose()
     }
 
     fn encoded(&self) -> JournalWithEncoding {
@@ -715,9 +714,17 @@ impl<'c> SiteRestore<'c> {
             HistoryBound::Position(..) => restored.last.or(restored.snapshot_ended),
             HistoryBound::End => None,
         };
-        let reviewer = RewindReviewer::new(pipeline)
+        let mut reviewer = RewindReviewer::new(pipeline)
             .with_site(&scratch, &route, false)
             .await?;
+
+        // The other site may have locks that no history has got.
+        if let Some(view) = view.as_ref().filter(|_| !consent.choices.exact)
+            && let Some((store, codec)) = Box::pin(view.current_items(to.other(), &contents)).await
+        {
+            let limit = config.timing.limits.progress;
+            reviewer = Box::pin(reviewer.with_store(store, codec, StateAge::Unknown, limit)).await;
+        }
         let review = source
             .finish_review(config, reviewer, &time.into(), consent.choices)
             .await?;

@@ -5,14 +5,17 @@
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use driftless_backup::DownloadedJournal;
+use driftless_core::convert::ItemCodec;
 use driftless_core::endpoint::EndpointSettings;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{
     BackendItem, ChangeBatch, ChangeOp, LaneClaim, OwnerId, RowChange, UnixMicros,
 };
 use driftless_core::page_reader::each_row;
+use driftless_core::row_store::RowStore;
 use driftless_core::row_transform::RowTransform;
 use driftless_core::timing_settings::wall_clock;
 use driftless_journal::JournalReader;
@@ -20,6 +23,7 @@ use driftless_journal::relay::blocking;
 use driftless_teleport::filter;
 use driftless_teleport::filter::filter_rules::FilterRules;
 use driftless_teleport::rewind_review::{RewindChoices, RewindComparison, RewindReview};
+use tokio::time::timeout;
 use tracing::subscriber::{NoSubscriber, with_default};
 
 use crate::backup::backup_history;
@@ -46,6 +50,14 @@ impl JournalWithEncoding {
             log: download.into(),
         })
     }
+}
+
+/// What is known of a state, beside the earlier one of a review.
+#[derive(Clone, Copy)]
+pub(crate) enum StateAge {
+    Later,
+    /// It may be older, as a replica that lags, or a source that was rolled back.
+    Unknown,
 }
 
 /// A review that is being made.
@@ -129,9 +141,9 @@ impl RewindReviewer {
         let filter = self.filter_for(&*source)?;
         quietly(move || {
             let note = |row: RowChange<'_>| {
-                for row in self.filtered(row, &*filter).rows() {
-                    self.rewind.earlier(row, &*codec, wall_clock());
-                }
+                self.note_filtered(row, &*filter, |reviewer, row| {
+                    reviewer.rewind.earlier(row, &*codec, wall_clock());
+                });
             };
             each_item(&log, &*source, Some(&at), RewindComparison::concerns, note)?;
             Ok(self)
@@ -159,7 +171,7 @@ impl RewindReviewer {
         {
             reviewer = reviewer.with_changes(other.clone(), at).await?;
         }
-        reviewer.with_end(newest).await
+        reviewer.with_end(newest, StateAge::Later).await
     }
 
     /// Adds the changes of a history after the time `at`.
@@ -173,13 +185,13 @@ impl RewindReviewer {
         let now = wall_clock();
         let note = move |reviewer: &mut Self, batch: &ChangeBatch| {
             for captured in batch.rows().filter(|row| row.at > at) {
-                for row in reviewer.filtered(captured, &*filter).rows() {
+                reviewer.note_filtered(captured, &*filter, |reviewer, row| {
                     reviewer.foreign.remove(row.key);
                     if let Some(unrecorded) = &mut reviewer.unrecorded {
                         unrecorded.note_later(row, &*codec);
                     }
                     reviewer.rewind.later(row, &*codec, now);
-                }
+                });
             }
         };
 
@@ -190,7 +202,11 @@ impl RewindReviewer {
     }
 
     /// Adds the end of the `newest` history, if that could be opened.
-    async fn with_end(mut self, newest: Result<JournalWithEncoding>) -> Result<Self> {
+    pub(crate) async fn with_end(
+        mut self,
+        newest: Result<JournalWithEncoding>,
+        age: StateAge,
+    ) -> Result<Self> {
         quietly(move || {
             let read = newest.and_then(|JournalWithEncoding { log, source }| {
                 let mut rows = ChangeBatch::unpooled();
@@ -202,9 +218,9 @@ impl RewindReviewer {
                 let filter = self.filter_for(&*source)?;
                 self.rewind.begin_later_state();
                 for captured in rows.rows() {
-                    for row in self.filtered(captured, &*filter).rows() {
-                        self.rewind.later(row, &*codec, wall_clock());
-                    }
+                    self.note_filtered(captured, &*filter, |reviewer, row| {
+                        reviewer.note_state(row, &*codec, age);
+                    });
                 }
                 Ok(())
             });
@@ -214,6 +230,34 @@ impl RewindReviewer {
         .await
     }
 
+    /// Adds what another backend of the cluster has now, as far as it answers within `limit`. The rows of `store` have
+    /// passed the filter.
+    pub(crate) async fn with_store(
+        mut self,
+        store: &dyn RowStore,
+        codec: &dyn ItemCodec,
+        age: StateAge,
+        limit: Duration,
+    ) -> Self {
+        let reading = each_row(store, |row| self.note_state(row, codec, age));
+        let read = timeout(limit, reading).await.unwrap_or_else(|_| {
+            Err(Error::transient(format!(
+                "the other side was not read within {} s",
+                limit.as_secs_f64()
+            )))
+        });
+
+        self.unread = self.unread.or(read.err());
+        self
+    }
+
+    fn note_state(&mut self, row: RowChange<'_>, codec: &dyn ItemCodec, age: StateAge) {
+        match age {
+            StateAge::Later => self.rewind.later(row, codec, wall_clock()),
+            StateAge::Unknown => self.rewind.undated(row, codec, wall_clock()),
+        }
+    }
+
     /// Returns the pipeline's filter, for rows in the encoding of `source`.
     fn filter_for(&self, source: &dyn EndpointSettings) -> Result<Arc<dyn RowTransform>> {
         let [of_source, _] =
@@ -221,19 +265,26 @@ impl RewindReviewer {
         Ok(of_source)
     }
 
-    /// Returns what `filter` makes of a `row` of a history: one row, or none.
-    fn filtered(&mut self, row: RowChange<'_>, filter: &dyn RowTransform) -> ChangeBatch {
+    /// Calls `note` with what `filter` makes of a `row` of a history, unless it leaves that out.
+    fn note_filtered(
+        &mut self,
+        row: RowChange<'_>,
+        filter: &dyn RowTransform,
+        mut note: impl FnMut(&mut Self, RowChange<'_>),
+    ) {
+        // A filter refuses to pass a wipe on, but the review must know of it.
+        if self.rules.is_empty() || row.op == ChangeOp::Clear {
+            return note(self, row);
+        }
+
         let mut image = ChangeBatch::unpooled();
         image.push_row(row);
-
-        // A filter refuses to pass a wipe on, but the review must know of it.
-        if row.op != ChangeOp::Clear
-            && let Err(error) = filter.rows(&mut image)
-        {
-            self.unread.get_or_insert(error);
-            image.clear();
+        match filter.rows(&mut image) {
+            Ok(()) => image.rows().for_each(|row| note(self, row)),
+            Err(error) => {
+                self.unread.get_or_insert(error);
+            }
         }
-        image
     }
 
     /// Returns the review, and a warning if it has not seen everything.

@@ -168,3 +168,14 @@ pub struct RestoreReport {
     /// The tables that a migration changed or dropped before the next snapshot. They may not be as they were at `at`.
     pub altered: Vec<String>,
 }
+
+/// LIMIT: how many names a field shows. After a wipe, every user may be among them.
+pub(crate) const LISTED_NAMES: usize = 20;
+
+/// Returns the first of `names`, and how many more there are.
+pub(crate) fn some_of(names: &[String]) -> String {
+    match names.split_at_checked(LISTED_NAMES) {
+        Some((first, rest @ [_, ..])) => format!("{} and {} more", first.join(", "), rest.len()),
+        _ => names.join(", "),
+    }
+}

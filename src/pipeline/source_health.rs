@@ -33,6 +33,11 @@ pub enum SourceHealth {
 }
 
 impl SourceHealth {
+    /// Whether it answers, and may still have items of the cluster that was copied.
+    pub(crate) fn may_have_cluster(self) -> bool {
+        !matches!(self, Self::Silent | Self::Empty | Self::OtherCluster)
+    }
+
     /// Returns the rest of a sentence that begins with "the source".
     pub(crate) fn describe(self, detail: Option<&str>) -> String {
         let state = match self {

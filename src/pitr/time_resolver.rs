@@ -21,7 +21,7 @@ use jiff::Timestamp;
 use tokio::time::timeout;
 
 use crate::backup::{backup_history, writers};
-use crate::config::{AnyPipeline, BackupConfig, Config};
+use crate::config::{AnyPipeline, BackupConfig, Config, PipelineConfig};
 use crate::pipeline::control_socket::{self, LocalProcessState};
 use crate::pipeline::pipeline_status::PipelineState;
 use crate::pipeline::source_readers::{self, ReadOnlyJournal, usual_delay};
@@ -443,7 +443,7 @@ pub(crate) async fn find_outrun(
     let own = reader.direction.timeline;
 
     let mut later = None;
-    if let Some(head) = newest_backup_entry(config, reader).await
+    if let Some(head) = newest_backup_entry(config, reader).await?
         && (head.timeline() == own || (chosen.is_none() && head.knows(own)))
     {
         later = head.complete.or(Some(head.written));
@@ -466,13 +466,20 @@ pub(crate) async fn find_outrun(
 }
 
 /// Returns the newest entry of the backup of `reader`, if it has one that answers in time.
+///
+/// # Errors
+/// If the backup cannot be opened.
 pub(crate) async fn newest_backup_entry(
     config: &Config,
     reader: &AnyPipeline,
-) -> Option<BackupEntryManifest> {
-    let repository = reader.backup.as_ref()?.open().ok()?;
+) -> Result<Option<BackupEntryManifest>> {
+    let Some(backup) = &reader.backup else {
+        return Ok(None);
+    };
+
+    let repository = backup.open()?;
     let asked = timeout(config.timing.limits.answer, Box::pin(repository.head())).await;
-    asked.ok()?.ok()?
+    Ok(asked.ok().and_then(Result::ok).flatten())
 }
 
 /// Adds to an `error` about the journal of `reader` that there is a backup, if there is one.
@@ -498,6 +505,20 @@ impl LastProvenTime {
         };
         Error::config(format!("{history} ends before {time}; {advice}"))
     }
+}
+
+/// Whether this machine has a journal of `pipeline` that ends at `time` or later. Its reader says if it is damaged.
+pub(crate) async fn has_journal_until(
+    config: &Config,
+    pipeline: &PipelineConfig,
+    time: Timestamp,
+) -> bool {
+    let Ok(log) = ReadOnlyJournal::of(config, pipeline) else {
+        return false;
+    };
+
+    let observed = source_readers::observed(config, pipeline).complete;
+    !matches!(ends_before(&log, observed, time).await, Ok(Some(_)))
 }
 
 /// Returns the end of `log`, if that is before `time`. Its writer has `observed` the source up to some time.

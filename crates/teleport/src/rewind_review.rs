@@ -191,6 +191,19 @@ impl RewindComparison {
         }
     }
 
+    /// Notes a row of a state that may be later, or earlier. It only adds a revocation or a key of recordings that no row
+    /// before it had.
+    pub fn undated(&mut self, row: RowChange<'_>, codec: &dyn ItemCodec, now: UnixMicros) {
+        let is_known = self.values.contains_key(row.key) || self.candidates.contains_key(row.key);
+        let may_be_kept = matches!(
+            access(row.key),
+            Some(AccessEffect::Revokes | AccessEffect::Decrypts)
+        );
+        if may_be_kept && !is_known {
+            self.later(row, codec, now);
+        }
+    }
+
     fn note_vital(&mut self, key: &[u8], item: BackendItem) {
         let earlier = self.earlier_resource(key);
         let later = resource(&item.value);

@@ -10,21 +10,22 @@ use driftless_engine::damage_brake::DamageBrakeRules;
 use driftless_engine::phase::brake_hold::{census, removals};
 use driftless_engine::write_admission::{Overrides, WriteRefusal};
 use driftless_lifecycle::{AdvisedCommand, Refusal};
-use driftless_teleport::rewind_review::{RewindChoices, RewindVersionChoice};
+use driftless_teleport::rewind_review::{RewindChoices, RewindConsequences, RewindVersionChoice};
 use jiff::Timestamp;
 
 use super::rewind::PreparedRewindState;
 use super::{FailoverOptions, PromotionCandidate, SourceHealth};
 use crate::backup::damage_scanner;
 use crate::commands::resume::{self, HeldChanges};
-use crate::commands::rewind_review::{JournalWithEncoding, RewindReviewer};
+use crate::commands::rewind_review::{JournalWithEncoding, RewindReviewer, StateAge};
 use crate::config::{BackupConfig, Config, PipelineConfig};
 use crate::daemon::command_lock::own;
+use crate::pipeline::command_reports::some_of;
 use crate::pipeline::lane_writer::LaneWriter;
 use crate::pipeline::open_pipeline::OpenPipeline;
 use crate::pipeline::source_readers::ReadOnlyJournal;
 use crate::pipeline::{pipeline_builder, progress_probe};
-use crate::pitr::time_resolver::{BackupHistory, before_backlog};
+use crate::pitr::time_resolver::{BackupHistory, before_backlog, has_journal_until};
 use crate::registry::damage_policy;
 use crate::state_dir::StateDir;
 
@@ -81,16 +82,13 @@ impl PromotionCandidate {
             .await;
         }
 
-        let receipt = &mut self.receipt;
         let is_in_use = obstacle == Some(RewindObstacle::ClusterRuns);
-        let since = held
-            .hold
-            .before
-            .filter(|_| receipt.held_left_out && !held.writes.is_empty() && !is_in_use);
-        receipt.held = Some(held);
-        if let Some(since) = since.filter(|_| self.earlier.is_none() && self.can_rewind()) {
-            Box::pin(self.find_held_locks(config, &route, since)).await?;
+        let lacks_locks = self.receipt.held_left_out && self.earlier.is_none();
+        if lacks_locks && !is_in_use && self.can_rewind() {
+            Box::pin(self.find_held_locks(config, &route, &held, is_from_stream)).await?;
         }
+
+        self.receipt.held = Some(held);
         Ok(())
     }
 
@@ -161,23 +159,50 @@ impl PromotionCandidate {
         !self.options.accept_held && !self.can_rewind() && hold.accepted.is_none()
     }
 
-    /// Finds what a rewind would keep of the changes after `since`. A machine that has taken over during the hold has
-    /// those changes, though no state to go back to.
+    /// Finds what a rewind would keep of the `held` changes. A machine that has taken over during the hold has them,
+    /// though no state to go back to. If no stream has brought the damage, only later states have them.
     async fn find_held_locks(
         &mut self,
         config: &Config,
         route: &OpenPipeline,
-        since: Timestamp,
+        held: &HeldChanges,
+        is_from_stream: bool,
     ) -> Result<()> {
-        let history = JournalWithEncoding {
-            log: ReadOnlyJournal::of(config, &route.pipeline)?,
-            source: Arc::clone(&route.pipeline.src),
+        let since = held.hold.before.filter(|_| !held.writes.is_empty());
+        if since.is_none() && is_from_stream {
+            return Ok(());
+        }
+
+        let history = || {
+            Ok(JournalWithEncoding {
+                log: ReadOnlyJournal::of(config, &route.pipeline)?,
+                source: Arc::clone(&route.pipeline.src),
+            })
         };
-        let reviewer = RewindReviewer::new(&route.pipeline)
+        let mut reviewer = RewindReviewer::new(&route.pipeline)
             .with_site(route, route, false)
-            .await?
-            .with_later(history, since.as_microsecond(), None)
             .await?;
+        if let Some(since) = since {
+            reviewer = reviewer
+                .with_later(history()?, since.as_microsecond(), None)
+                .await?;
+        }
+
+        if !is_from_stream {
+            let age = self.age_of_source(&held.hold);
+            if has_journal_until(config, &route.pipeline, held.hold.since).await {
+                reviewer = reviewer.with_end(history(), age).await?;
+            }
+
+            if self.receipt.source.may_have_cluster() {
+                let [codec, _] = route.codecs()?;
+                let limit = config.timing.limits.progress;
+                reviewer = reviewer
+                    .with_store(&*route.source.store, &**codec, age, limit)
+                    .await;
+            }
+        }
+
         let (review, warning) = reviewer.decide(RewindChoices {
             ca_keys: Some(RewindVersionChoice::Earlier),
             ..self.options.choices
@@ -186,11 +211,37 @@ impl PromotionCandidate {
         let receipt = &mut self.receipt;
         receipt.refusals.extend(review.questions);
         receipt.warnings.extend(warning);
-        if !review.kept.is_empty() {
-            receipt.warn(format!("of the held changes, the cluster gets only those that revoke access or decrypt recordings: {}", review.kept.len()));
+
+        let RewindConsequences {
+            kept_locks,
+            kept_keys,
+            ..
+        } = review.consequences;
+        let kept = [kept_locks, kept_keys].concat();
+        if !kept.is_empty() {
+            receipt.warn(format!(
+                "of the held changes, the cluster gets only those that revoke access or decrypt recordings: {}",
+                some_of(&kept)
+            ));
         }
+
         self.held_locks = review.kept;
         Ok(())
+    }
+
+    /// Returns whether the source's states since `hold` are later than the replica's.
+    fn age_of_source(&self, hold: &BrakeHold) -> StateAge {
+        let is_rollback = |damage: &DetectedDamage| {
+            matches!(
+                damage,
+                DetectedDamage::RolledBack(_) | DetectedDamage::LostPromotion
+            )
+        };
+        if hold.named().any(is_rollback) || self.receipt.source == SourceHealth::RolledBack {
+            StateAge::Unknown
+        } else {
+            StateAge::Later
+        }
     }
 
     /// Writes them through the pipeline's first lane, whose positions stay.

@@ -422,6 +422,25 @@ fn the_locks_that_a_copy_keeps_pass_the_filter() {
 }
 
 #[test]
+fn a_restore_in_place_keeps_the_locks_that_only_the_replica_has() {
+    let lock = |message| json!({"kind": "lock", "spec": {"message": message}});
+    let all = Installation::new("replica-locks").with_backup();
+    all.a.put(&item("/locks/edited", &lock("backed up")));
+    all.pod.done("backup", &[]);
+
+    // Nothing says whether the replica is newer, so it changes no lock of the backup.
+    all.a.put(&item("/locks/edited", &lock("cloned")));
+    all.a.put(&item("/locks/late", &lock("cloned")));
+    all.pod.done("clone", &[]);
+    purge(&all.a, "/");
+
+    let options = ["--to", "src", "--identity", &all.identity()];
+    let restored = all.new_pod().done("restore", &options);
+    assert_eq!(restored["rewind"]["kept_locks"], json!(["lock/late"]));
+    assert_eq!(locks(&all.a), "/locks/edited|backed up\n/locks/late|cloned");
+}
+
+#[test]
 fn a_filter_does_not_turn_a_restore_in_place_into_a_copy() {
     let all = Installation::new("filtered-in-place");
     all.pod.configure(&format!("{}{EXTRACT}", all.yaml));

@@ -2,7 +2,9 @@
 
 use std::ops::Range;
 
+use driftless_testkit::postgres;
 use driftless_testkit::program::{RunningProgram, TestSite};
+use driftless_testkit::teleport::{PgDb, SqliteDb};
 use driftless_testkit::until::PATIENCE;
 use serde_json::json;
 
@@ -254,4 +256,61 @@ fn a_source_that_went_back_does_not_overwrite_its_clone() {
     all.pod.done("clone", &["--replace-copy"]);
     all.assert_equal();
     let _running = all.run();
+}
+
+#[test]
+fn a_dump_that_was_loaded_into_the_same_table_does_not_overwrite_its_clone() {
+    let site = TestSite::new("cloned-reload", "");
+    let source = PgDb::create(postgres::primary(), "cloned_reload", &cluster_items());
+    let replica = SqliteDb::at(site.folder().join("dst"));
+    let src = source.yaml_by(source.server.port);
+    site.configure(&format!("src: {src}\ndst: {}\n", replica.yaml()));
+    source.run("create table dump as table kv");
+    site.done("clone", &[]);
+
+    // Ordinary work is no sign.
+    source.put(&item("/locks/late", &json!({"kind": "lock"})));
+    site.done("clone", &[]);
+
+    source.run("delete from kv; insert into kv table dump");
+    for command in ["clone", "run"] {
+        assert_says(&site.run(command, &[]), 2, &["when it was cloned"]);
+    }
+    assert!(installation::has(&replica, "/locks/late"));
+
+    site.done("clone", &["--replace-copy"]);
+    assert!(!installation::has(&replica, "/locks/late"));
+    site.done("clone", &[]);
+}
+
+/// Promotes a replica that the first `run` after a `clone` has kept, with a newer lock at the source.
+fn assert_keeps_newer_lock(name: &str, before_promotion: impl Fn(&Installation, RunningProgram)) {
+    let (all, running) = held_after_a_clone(name);
+    all.a.put(&item("/locks/late", &json!({"kind": "lock"})));
+    installation::put(&all.a, "/web/late");
+    before_promotion(&all, running);
+
+    let promoted = all.pod.run("promote", &["--source-lost"]);
+    assert_says(&promoted, 0, &["lock/late"]);
+    assert!(installation::has(&all.b, "/locks/late"));
+    assert!(!installation::has(&all.b, "/web/late"));
+    assert_eq!(installation::roles(&all.b), installation::ROLES);
+}
+
+#[test]
+fn a_replica_that_a_resync_has_held_gets_the_newer_locks_of_the_source() {
+    assert_keeps_newer_lock("resync-locks", |_, running| {
+        assert!(running.stop(PATIENCE).success());
+    });
+}
+
+#[test]
+fn a_replica_that_a_resync_has_held_gets_the_newer_locks_of_the_journal() {
+    assert_keeps_newer_lock("resync-journal", |all, running| {
+        all.pod.wait("the history has the lock", PATIENCE, || {
+            all.pod.run("show", &["/locks/late"]).code == Some(0)
+        });
+        assert!(running.stop(PATIENCE).success());
+        std::fs::remove_dir_all(&all.a.folder).unwrap();
+    });
 }
