@@ -1,6 +1,7 @@
 //! Passes the captured changes through the brake, before any of them is shipped. A trip holds nothing back: it goes
 //! into the manifest, and tells a restore where to stop. A restore from a backup judges nothing itself.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use driftless_backup::BackedUpBrakeState;
@@ -33,6 +34,8 @@ pub(super) struct DamageReport {
     trips: Vec<BrakeHold>,
     /// When each damage of the `trips` first went too far.
     onsets: Vec<(Timestamp, DetectedDamage)>,
+    /// The gaps in which one of the `trips` lies: from its `before` to its `since`.
+    gaps: Vec<Range<Timestamp>>,
     /// The last snapshot to which no changes lead.
     first_sight: Option<StoreItemCounts>,
     /// The newest state; `None` from a gap until the next snapshot.
@@ -130,11 +133,18 @@ impl DamageReport {
         self.newest.is_some()
     }
 
-    /// Returns one hold for the disasters that went on after the time `passed`.
-    fn hold(&self, passed: Option<Timestamp>) -> Option<BrakeHold> {
+    /// Returns one hold for the disasters that went on after the time `passed`. Leaves out that of a gap in which
+    /// another writer has seen a `good` state: this journal would date it too early.
+    fn hold(&self, passed: Option<Timestamp>, good: Option<Timestamp>) -> Option<BrakeHold> {
+        let is_outdated = |trip: &BrakeHold| {
+            let gap = self.gaps.iter().find(|gap| gap.end == trip.since);
+            gap.zip(good)
+                .is_some_and(|(gap, good)| gap.start < good && good < gap.end)
+        };
+
         self.trips
             .iter()
-            .filter(|trip| Some(trip.since) > passed)
+            .filter(|trip| Some(trip.since) > passed && !is_outdated(trip))
             .cloned()
             .reduce(merged)
     }
@@ -147,7 +157,11 @@ impl DamageReport {
         passed: Option<Timestamp>,
         complete: Option<Timestamp>,
     ) {
-        let own = self.hold(passed);
+        // The manifest's census stands in for the state before such a gap.
+        let before_known = brake.hold.as_ref().and_then(|known| known.before);
+        let good = brake.accepted.max(before_known);
+        let own = self.hold(passed, good.filter(|_| brake.census.is_some()));
+
         // If a part of it is accepted, only the journal can date the rest.
         let known = brake
             .hold
@@ -263,6 +277,7 @@ impl SnapshotItemCounter {
             rules: self.rules.clone(),
             trips: Vec::new(),
             onsets: Vec::new(),
+            gaps: Vec::new(),
             first_sight: seen.clone(),
             newest: seen,
         }
@@ -329,6 +344,7 @@ impl JournalDamageScanner {
                 rules,
                 trips: Vec::new(),
                 onsets: Vec::new(),
+                gaps: Vec::new(),
                 first_sight: None,
                 newest: None,
             },
@@ -431,9 +447,13 @@ impl JournalDamageScanner {
         self.verdict
             .onsets
             .extend(damages.iter().map(|damage| (at, damage.clone())));
-        self.verdict
-            .trips
-            .extend(dated(damages, commit_time(self.judged_until), at));
+
+        let before = commit_time(self.judged_until);
+        if let Some(trip) = dated(damages, before, at) {
+            self.verdict.gaps.extend(before.map(|before| before..at));
+            self.verdict.trips.push(trip);
+        }
+
         self.verdict.first_sight = Some(next.census(at));
         self.brake = next;
         self.brake.complete = Some(ended);
@@ -544,6 +564,7 @@ pub(super) mod tests {
             },
             trips: Vec::new(),
             onsets: Vec::new(),
+            gaps: Vec::new(),
             first_sight: seen.clone(),
             newest: seen,
         }
@@ -569,6 +590,34 @@ pub(super) mod tests {
                 ..sight(10, 100)
             };
             assert_eq!(verdict.is_covered(&hold, &consent), is_covered, "{onset}");
+        }
+    }
+
+    #[test]
+    fn a_writer_that_returns_judges_only_what_no_other_has_seen() {
+        let purge = DetectedDamage::Deletions {
+            class: "roles".to_owned(),
+            deleted: 50,
+            of: 100,
+        };
+        let returned = DamageReport {
+            trips: Vec::from_iter(dated(vec![purge], Some(at(10)), at(50))),
+            gaps: vec![at(10)..at(50)],
+            ..sight(50, 50)
+        };
+
+        // When the last writer has found the source good, with how many roles, and where a restore stops then.
+        for (second, roles, stop) in [(10, 100, Some(10)), (40, 100, Some(40)), (40, 51, None)] {
+            let mut brake = BackedUpBrakeState {
+                accepted: Some(at(second)),
+                census: Some(census(second, roles)),
+                ..BackedUpBrakeState::default()
+            };
+            for _round in 0..2 {
+                returned.record(&mut brake, Some(at(second - 1)), Some(at(51)));
+                let before = brake.hold.as_ref().and_then(|hold| hold.before);
+                assert_eq!(before, stop.map(at), "{roles} roles at {second}");
+            }
         }
     }
 
