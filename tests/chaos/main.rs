@@ -39,7 +39,7 @@ const USUAL_BACKENDS: &str =
     "sqlite,sqlite,sqlite,sqlite,sqlite,postgresql,postgresql,etcd,etcd,dynamodb";
 
 /// Sequences that have failed once, and that few seeds draw. A whole run begins with them.
-const REGRESSIONS: [&str; 10] = [
+const REGRESSIONS: [&str; 11] = [
     "dynamodb,dynamodb promote-source-lost failback revert promote roll-back-primary promote",
     "sqlite,sqlite,logs rename",
     "sqlite,sqlite server-on-replica",
@@ -51,6 +51,7 @@ const REGRESSIONS: [&str; 10] = [
      promote edit crash:commit-built failback new-pod wipe-primary",
     "sqlite,sqlite edit recall",
     "sqlite,sqlite purge-after-clone",
+    "sqlite,sqlite return-after-purge",
 ];
 
 /// The variables that docs/how-to/develop.md describes, except for those that choose the sequences.

@@ -152,6 +152,8 @@ pub enum ChaosStep {
     PurgeAfterClone,
     /// The other machine takes over, and the cluster writes. Then an earlier moment is restored on the first.
     HandOver,
+    /// The other machine takes over, and all roles are deleted. Then the first returns, with a gap in its journal.
+    ReturnAfterPurge,
     /// The primary is lost with both machines, and the operator promotes an outdated replica on a new one.
     LoseRegion(ReplicaLag),
     /// All roles are deleted. Before the failover, somebody starts an auth server on the held replica.
@@ -236,6 +238,7 @@ const STEPS: &[(&str, ChaosStep, [usize; 3])] = {
         ("purge-twice", PurgeTwice, [1, 0, 0]),
         ("purge-after-clone", PurgeAfterClone, [1, 0, 0]),
         ("hand-over", HandOver, [1, 0, 0]),
+        ("return-after-purge", ReturnAfterPurge, [1, 0, 0]),
         (
             "lose-region-replica-away",
             LoseRegion(ReplicaLag::Away),
@@ -405,6 +408,7 @@ impl ChaosSequence {
                     ChaosStep::Strike(TargetRole::Primary, _)
                     | ChaosStep::PurgeTwice
                     | ChaosStep::PurgeAfterClone
+                    | ChaosStep::ReturnAfterPurge
                     | ChaosStep::Disconnect(TargetRole::Primary, _),
                     _,
                 ) => ExpectedSituation::Struck,

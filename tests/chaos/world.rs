@@ -207,6 +207,7 @@ impl ChaosWorld {
                 | ChaosStep::PurgeTwice
                 | ChaosStep::PurgeAfterClone
                 | ChaosStep::HandOver
+                | ChaosStep::ReturnAfterPurge
                 | ChaosStep::Disconnect(..)
                 | ChaosStep::LoseRegion(_)
                 | ChaosStep::UseReplica(_)
@@ -225,6 +226,7 @@ impl ChaosWorld {
             ChaosStep::PurgeTwice => self.purge_twice()?,
             ChaosStep::PurgeAfterClone => self.purge_after_clone()?,
             ChaosStep::HandOver => self.hand_over()?,
+            ChaosStep::ReturnAfterPurge => self.return_after_purge()?,
             ChaosStep::LoseRegion(lag) => self.lose_region(lag)?,
             ChaosStep::UseReplica(server) => self.use_replica(server)?,
             ChaosStep::Disconnect(role, outage) => {
@@ -637,6 +639,36 @@ impl ChaosWorld {
         self.terminal = 1 - self.terminal;
         self.report.count("handovers");
         self.judge_past(at);
+        Ok(())
+    }
+
+    /// The journal of a machine that returns shows the damage, but not the good changes before it.
+    fn return_after_purge(&mut self) -> OracleResult {
+        if !self.is_replicating() {
+            return Ok(());
+        }
+        self.hand_over()?;
+        self.terminal = 1 - self.terminal;
+
+        let good = Timestamp::now();
+        self.write();
+        self.await_backup()?;
+        let shipped = Timestamp::now();
+        within(OPTIONS.patience, || {
+            Timestamp::now() > shipped + self.clock_slack()
+        });
+        self.strike_primary(DisasterKind::Purge(CriticalClass::Roles))?;
+        if self.damage.is_none() {
+            return Ok(());
+        }
+        self.await_backup()?;
+
+        self.machine().stop();
+        self.terminal = 1 - self.terminal;
+        self.machine().start();
+        self.await_hold()?;
+        self.await_backup()?;
+        self.judge_default_restores(good);
         Ok(())
     }
 
