@@ -12,10 +12,11 @@ use driftless_core::endpoint::{EndpointSettings, PipelineSide};
 use driftless_core::error::{CommandObjection, Error, ErrorKind, Result};
 use driftless_core::failpoint;
 use driftless_core::live_cluster_guard::LiveClusterGuard as _;
-use driftless_core::model::{BrakeHold, DataLayout, OwnerId, commit_time};
+use driftless_core::model::{BrakeHold, DataLayout, OwnerId, UnixMicros, commit_time};
 use driftless_core::page_reader::any_row;
 use driftless_core::timing_settings::wall_clock;
 use driftless_engine::write_admission::Overrides;
+use driftless_journal::pitr::last_observed_time;
 use driftless_journal::relay::blocking;
 use driftless_journal::snapshots;
 use driftless_lifecycle::{
@@ -46,7 +47,7 @@ use crate::pitr::journal_inspection::HistoryBound;
 use crate::pitr::restore::{RestoreWriteOptions, restore};
 use crate::pitr::time_resolver::{
     BackupHistory, JournalHistory, RecoveryTimeOrigin, find_outrun, newest_backup_entry,
-    offer_backup, refuse_outrun,
+    offer_backup, point_at, refuse_outrun,
 };
 use crate::recovery::cluster_sites::ClusterSites;
 use crate::recovery::execute::release;
@@ -136,7 +137,7 @@ impl RestoreSource {
     /// Returns the first disaster that no operator has accepted.
     ///
     /// # Errors
-    /// Config, if the journal has no state before that disaster.
+    /// Config, if the journal lacks the last state before that disaster.
     pub(crate) async fn unaccepted_damage(&self, config: &Config) -> Result<Option<BrakeHold>> {
         let Some(threshold) = self.reader.brake else {
             return Ok(None);
@@ -170,17 +171,11 @@ impl RestoreSource {
             .min_by_key(|hold| onset(hold));
 
         if let Some(hold) = unseen.filter(|hold| Some(onset(hold)) < began) {
-            let mut error = offer_backup(
-                no_time_before(hold, "before this journal began"),
-                &self.reader,
-            );
-            if witnessed.of_replica.iter().any(is_unseen)
-                && let Some(sites) = self.sites(config)?
-            {
-                let command = sites.command(AdvisedCommand::PromoteBeforeDamage(None));
-                error = error.with_remedy("Fail over", command);
-            }
-            return Err(error.with_remedy("For the damaged state, add", "--at end"));
+            let error = no_time_before(hold, "before this journal began");
+            let can_fail_over = witnessed.of_replica.iter().any(is_unseen);
+            return Err(self
+                .offer_other_copies(config, error, can_fail_over)?
+                .with_remedy("For the damaged state, add", "--at end"));
         }
 
         let consent = OperatorAcceptedDamage {
@@ -201,14 +196,79 @@ impl RestoreSource {
             });
         }
 
-        match first {
-            Some(hold) if hold.before.is_none() => {
-                let error = no_time_before(&hold, "in a gap of the journal")
-                    .with_remedy("Find one for `--at`", "driftless history");
-                Err(offer_backup(error, &self.reader))
-            }
-            first => Ok(first),
+        let Some(hold) = first else {
+            return Ok(None);
+        };
+        let Some(before) = hold.before else {
+            let error = no_time_before(&hold, "in a gap of the journal")
+                .with_remedy("Find one for `--at`", "driftless history");
+            return Err(offer_backup(error, &self.reader));
+        };
+
+        Box::pin(self.refuse_stale_gap(config, before, cached)).await?;
+        Ok(Some(hold))
+    }
+
+    /// Fails if the damage lies in a gap after the time `before`, and the last good state does too: the journal cannot
+    /// prove that time, or others know a later one. This machine has `cached` a hold of the replica.
+    async fn refuse_stale_gap(
+        &self,
+        config: &Config,
+        before: Timestamp,
+        cached: Option<BrakeHold>,
+    ) -> Result<()> {
+        let is_in_gap = async |time: UnixMicros| {
+            let ReadOnlyJournal { disk, keys, .. } = self.log.clone();
+            let search = move || last_observed_time(&disk, &keys, time);
+            let last = blocking("read the history", search).await;
+            last.is_ok_and(|last| last <= before.as_microsecond())
+        };
+        let point = point_at(&self.log, before.as_microsecond()).await;
+        let unproven = point
+            .err()
+            .filter(|error| error.kind() == ErrorKind::Config);
+        if unproven.is_none() && !is_in_gap(before.as_microsecond() + 1).await {
+            return Ok(());
         }
+
+        let witnessed = Box::pin(self.ask_witnesses(config)).await?;
+        let holds = witnessed.of_replica.iter().chain(&witnessed.of_backup);
+        let good_times = holds.chain(&cached).filter_map(|hold| hold.before);
+        let error = match (unproven, good_times.filter(|time| *time > before).min()) {
+            (Some(error), _) => error,
+            (None, Some(later)) if is_in_gap(later.as_microsecond()).await => {
+                Error::config(format!(
+                    "the cluster was sound until {later}, and this journal has a gap after {before}"
+                ))
+            }
+            (None, _) => return Ok(()),
+        };
+
+        let error = error.during("choose a time before the damage");
+        let can_fail_over = witnessed
+            .of_replica
+            .iter()
+            .any(|hold| hold.accepted.is_none());
+        Err(self
+            .offer_other_copies(config, error, can_fail_over)?
+            .with_remedy("If the changes were right, add", "--at end"))
+    }
+
+    /// Adds the backup to an `error` about the journal, and the replica if the cluster `can_fail_over`.
+    fn offer_other_copies(
+        &self,
+        config: &Config,
+        error: Error,
+        can_fail_over: bool,
+    ) -> Result<Error> {
+        let error = offer_backup(error, &self.reader);
+        Ok(match self.sites(config)?.filter(|_| can_fail_over) {
+            Some(sites) => {
+                let command = sites.command(AdvisedCommand::PromoteBeforeDamage(None));
+                error.with_remedy("Fail over", command)
+            }
+            None => error,
+        })
     }
 
     /// Returns when the journal's first snapshot was complete. The restore itself says what is wrong with a journal.

@@ -397,7 +397,8 @@ fn put_later_locks(db: &SqliteDb) {
 /// Returns the key and the message of each lock.
 fn locks(db: &SqliteDb) -> String {
     db.query(
-        "select key, cast(value as text) ->> '$.spec.message' from kv where key like '/locks/%'",
+        "select key, cast(value as text) ->> '$.spec.message' from kv \
+         where key like '/locks/%' order by key",
     )
 }
 
@@ -511,6 +512,69 @@ fn a_journal_that_began_after_the_damage_sends_a_restore_to_the_replica() {
     assert_says(&follow_advice(&pod, &refused, &[]), 2, &["--accept-risk"]);
     assert_says(&follow_advice(&pod, &refused, &["--accept-risk"]), 0, &[]);
     assert_eq!(roles(&all.b), ROLES);
+}
+
+/// Lets a second pod capture a good change and a disaster, and then the first one take over again.
+fn return_after_the_damage(
+    all: &Installation,
+    before_damage: impl Fn(&TestSite),
+) -> RunningProgram {
+    let first = all.run();
+    replicates(&all.pod, &all.a, &all.b, "/web/early");
+    assert!(first.stop(PATIENCE).success());
+
+    let other = all.new_pod();
+    let second = run_until_snapshot(&other);
+    replicates(&other, &all.a, &all.b, "/web/good");
+    before_damage(&other);
+    purge(&all.a, "/roles/");
+    held(&other);
+    assert!(second.stop(PATIENCE).success());
+
+    all.pod.timing("takeover=1s,owner_watch=200ms");
+    let third = all.pod.start("run", &[]);
+    all.pod.wait("the gap has ended", PATIENCE, || {
+        all.pod.log()[third.log_start..].contains("has a new snapshot")
+    });
+    third
+}
+
+#[test]
+fn a_pod_that_returns_after_the_damage_sends_a_restore_to_the_replica() {
+    let all = Installation::new("returned-pod");
+    let _running = return_after_the_damage(&all, |_| {});
+
+    let in_place = ["--to", "src", "--force", "--servers-stopped"];
+    let refused = all.pod.run("restore", &in_place);
+    assert_says(&refused, 2, &["cannot choose a time", "Fail over"]);
+
+    assert_says(
+        &follow_advice(&all.pod, &refused, &["--accept-risk"]),
+        0,
+        &[],
+    );
+    assert_eq!(roles(&all.b), ROLES);
+    assert!(has(&all.b, "/web/good"));
+}
+
+#[test]
+fn a_pod_that_returns_after_the_damage_restores_from_the_backup() {
+    let all = Installation::new("returned-backup").with_backup();
+    let _running = return_after_the_damage(&all, |pod| {
+        pod.wait("the backup has it", PATIENCE, || {
+            all.backup_has("/web/good")
+        });
+    });
+
+    let copy = SqliteDb::at(all.pod.folder().join("copy"));
+    let to = format!("sqlite://{}", copy.folder.display());
+    let refused = all.pod.run("restore", &["--to", &to]);
+    assert_says(&refused, 2, &["cannot choose a time", "--identity"]);
+
+    all.pod
+        .done("restore", &["--to", &to, "--identity", &all.identity()]);
+    assert_eq!(roles(&copy), ROLES);
+    assert!(has(&copy, "/web/good"));
 }
 
 #[test]
