@@ -10,7 +10,7 @@ use std::sync::Arc;
 use driftless_core::error::{Error, ErrorKind, Result};
 use driftless_core::model::Checkpoint;
 
-use crate::durable_offset::DurableOffset;
+use crate::durable_offset::{DurableOffset, DurableOffsetFile};
 use crate::header_format::{SegmentSalt, segment_name};
 use crate::journal_disk::{JournalDisk, JournalDiskFile, failed};
 use crate::journal_reader::{JournalReadOutcome, JournalReader, TornJournalTail};
@@ -112,6 +112,7 @@ fn read_newest(
         if reader.sequence() >= first {
             found.last = reader.sequence();
             found.reached = reader.reached().clone();
+            advance_durable_offset(&**disk, first, found.last).map_err(nowhere)?;
             let salt = reader.salt();
             return Ok((reader.state, salt));
         }
@@ -119,6 +120,20 @@ fn read_newest(
     // There is no frame. If a segment was begun, the next frame gets the number in that segment's name.
     found.last = all.last().map_or(0, |first| first - 1);
     Ok((JournalState::default(), SegmentSalt::default()))
+}
+
+/// Lets the durable offset file name the frame `last`, with which `segment` ends. The previous writer may have stopped
+/// just before it did that. Other readers, such as the backup, would then miss these frames until the next write.
+fn advance_durable_offset(disk: &dyn JournalDisk, segment: u64, last: u64) -> Result<()> {
+    if JournalReader::settled(disk) < last {
+        let durable_offset = DurableOffset {
+            sequence: last,
+            segment,
+            end: segment_size(disk, segment)?,
+        };
+        DurableOffsetFile::default().write(disk, durable_offset);
+    }
+    Ok(())
 }
 
 fn refuse_other_lineage(disk: &dyn JournalDisk, lineage: &str) -> Result<()> {

@@ -70,6 +70,7 @@ fn unsynced_data_is_synced_before_it_counts_as_durable() {
         faulty.fail(false);
         let (writer, found) = JournalWriter::open(disk(&faulty), options(1 << 20, None)).unwrap();
         assert_eq!((writer.durable(), found.last), (2, 2));
+        assert!(JournalReader::settled(&faulty) >= 2, "others read it too");
         faulty.power_loss(|_| 0);
         assert_eq!(
             all(&faulty).0,

@@ -463,6 +463,22 @@ fn a_filter_does_not_turn_a_restore_in_place_into_a_copy() {
     assert_eq!(gate(&all.pod), Some(0));
 }
 
+#[test]
+fn a_backup_has_the_changes_whose_mark_a_crash_has_kept_from_the_journal() {
+    let all = Installation::new("outdated-mark");
+    let running = all.run();
+    let mark = all.pod.folder().join("state/state/journal/mark");
+    let outdated = std::fs::read(&mark).unwrap();
+    replicates(&all.pod, &all.a, &all.b, "/web/last");
+    assert!(running.stop(PATIENCE).success());
+    std::fs::write(&mark, outdated).unwrap();
+
+    let all = all.with_backup();
+    let _running = all.pod.start("run", &[]);
+    until_shipped(&all.pod);
+    assert!(all.backup_has("/web/last"));
+}
+
 /// Deletes all roles, and waits for the hold.
 fn damage_and_hold(all: &Installation) -> RunningProgram {
     let running = all.run();
