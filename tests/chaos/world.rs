@@ -588,10 +588,7 @@ impl ChaosWorld {
         self.await_backup()?;
 
         // A change that has the same time as an acceptance belongs to it.
-        let caught_up = Timestamp::now();
-        within(OPTIONS.patience, || {
-            Timestamp::now() > caught_up + self.clock_slack()
-        });
+        self.await_later_time();
         self.strike_primary(DisasterKind::Purge(CriticalClass::Roles))?;
         self.await_backup()?;
         self.judge_default_restores(accepted);
@@ -653,10 +650,7 @@ impl ChaosWorld {
         let good = Timestamp::now();
         self.write();
         self.await_backup()?;
-        let shipped = Timestamp::now();
-        within(OPTIONS.patience, || {
-            Timestamp::now() > shipped + self.clock_slack()
-        });
+        self.await_later_time();
         self.strike_primary(DisasterKind::Purge(CriticalClass::Roles))?;
         if self.damage.is_none() {
             return Ok(());
@@ -670,6 +664,12 @@ impl ChaosWorld {
         self.await_backup()?;
         self.judge_default_restores(good);
         Ok(())
+    }
+
+    /// Waits until the next change has a later time than all before it, also by the backend's clock.
+    fn await_later_time(&self) {
+        let later = Timestamp::now() + self.clock_slack();
+        within(OPTIONS.patience, || Timestamp::now() > later);
     }
 
     fn lose_machines(&mut self) {
