@@ -16,7 +16,6 @@ use driftless_core::model::{BrakeHold, DataLayout, OwnerId, UnixMicros, commit_t
 use driftless_core::page_reader::any_row;
 use driftless_core::timing_settings::wall_clock;
 use driftless_engine::write_admission::Overrides;
-use driftless_journal::pitr::last_observed_time;
 use driftless_journal::relay::blocking;
 use driftless_journal::snapshots;
 use driftless_lifecycle::{
@@ -32,7 +31,7 @@ use tokio_util::sync::CancellationToken;
 use crate::backup::damage_scanner::OperatorAcceptedDamage;
 use crate::backup::{self, backup_history, damage_scanner};
 use crate::commands::rewind_review::{
-    JournalWithEncoding, RewindReviewer, StateAge, add_kept, scratch_route,
+    JournalWithEncoding, RewindReviewer, add_kept, scratch_route,
 };
 use crate::config::{AnyPipeline, BackupConfig, BackupKeyring, Config, PipelineConfig};
 use crate::daemon::command_lock::CommandLock;
@@ -47,7 +46,7 @@ use crate::pitr::journal_inspection::HistoryBound;
 use crate::pitr::restore::{RestoreWriteOptions, restore};
 use crate::pitr::time_resolver::{
     BackupHistory, JournalHistory, RecoveryTimeOrigin, find_outrun, newest_backup_entry,
-    offer_backup, point_at, refuse_outrun,
+    offer_backup, point_at, refuse_outrun, time_before_gap,
 };
 use crate::recovery::cluster_sites::ClusterSites;
 use crate::recovery::execute::release;
@@ -218,9 +217,7 @@ impl RestoreSource {
         cached: Option<BrakeHold>,
     ) -> Result<()> {
         let is_in_gap = async |time: UnixMicros| {
-            let ReadOnlyJournal { disk, keys, .. } = self.log.clone();
-            let search = move || last_observed_time(&disk, &keys, time);
-            let last = blocking("read the history", search).await;
+            let last = time_before_gap(&self.log, time).await;
             last.is_ok_and(|last| last <= before.as_microsecond())
         };
         let point = point_at(&self.log, before.as_microsecond()).await;
@@ -780,10 +777,10 @@ impl<'c> SiteRestore<'c> {
 
         // The other site may have locks that no history has got.
         if let Some(view) = view.as_ref().filter(|_| !consent.choices.exact)
-            && let Some((store, codec)) = Box::pin(view.current_items(to.other(), &contents)).await
+            && let Some((store, codec)) = view.current_items(to.other())
         {
             let limit = config.timing.limits.progress;
-            reviewer = Box::pin(reviewer.with_store(store, codec, StateAge::Unknown, limit)).await;
+            reviewer = Box::pin(reviewer.with_other_site(store, codec, &contents, limit)).await;
         }
         let review = source
             .finish_review(config, reviewer, &time.into(), consent.choices)

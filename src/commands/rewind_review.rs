@@ -20,6 +20,7 @@ use driftless_core::row_transform::RowTransform;
 use driftless_core::timing_settings::wall_clock;
 use driftless_journal::JournalReader;
 use driftless_journal::relay::blocking;
+use driftless_teleport::cluster_summary::{ClusterSummary, read_authorities};
 use driftless_teleport::filter;
 use driftless_teleport::filter::filter_rules::FilterRules;
 use driftless_teleport::rewind_review::{RewindChoices, RewindComparison, RewindReview};
@@ -240,15 +241,31 @@ impl RewindReviewer {
         limit: Duration,
     ) -> Self {
         let reading = each_row(store, |row| self.note_state(row, codec, age));
-        let read = timeout(limit, reading).await.unwrap_or_else(|_| {
-            Err(Error::transient(format!(
-                "the other side was not read within {} s",
-                limit.as_secs_f64()
-            )))
-        });
+        let read = read_within(limit, reading).await;
 
         self.unread = self.unread.or(read.err());
         self
+    }
+
+    /// Adds the other site as [`Self::with_store`] does, unless that holds another cluster than the `restored` one.
+    pub(crate) async fn with_other_site(
+        mut self,
+        store: &dyn RowStore,
+        codec: &dyn ItemCodec,
+        restored: &ClusterSummary,
+        limit: Duration,
+    ) -> Self {
+        match read_within(limit, read_authorities(store, codec)).await {
+            Ok(found) if found.cluster == restored.cluster && found.id == restored.id => {
+                self.with_store(store, codec, StateAge::Unknown, limit)
+                    .await
+            }
+            Ok(_) => self,
+            Err(error) => {
+                self.unread.get_or_insert(error);
+                self
+            }
+        }
     }
 
     fn note_state(&mut self, row: RowChange<'_>, codec: &dyn ItemCodec, age: StateAge) {
@@ -297,6 +314,16 @@ impl RewindReviewer {
                 .map(|why| format!("newer locks may be missing: {why}")),
         )
     }
+}
+
+/// Awaits a `reading` of the other side. It is a transient error if that takes longer than `limit`.
+async fn read_within<T>(limit: Duration, reading: impl Future<Output = Result<T>>) -> Result<T> {
+    timeout(limit, reading).await.unwrap_or_else(|_| {
+        Err(Error::transient(format!(
+            "the other side was not read within {} s",
+            limit.as_secs_f64()
+        )))
+    })
 }
 
 /// Reads a history without the log lines that are meant for `show`.

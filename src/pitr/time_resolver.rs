@@ -386,6 +386,13 @@ async fn wait_for_journal(
     Ok(Some(LastProvenTime(end.0.max(observed()))))
 }
 
+/// Returns `time`, or the last time that `log` has observed before it, if it lies in a gap.
+pub(crate) async fn time_before_gap(log: &ReadOnlyJournal, time: UnixMicros) -> Result<UnixMicros> {
+    let ReadOnlyJournal { disk, keys, .. } = log.clone();
+    let search = move || last_observed_time(&disk, &keys, time);
+    blocking("read the history", search).await
+}
+
 /// Returns the last time up to `time` that the journal of `reader` proves, if it proves any. A replica may learn that
 /// it is complete a moment before the journal does, and the process may end in between.
 pub(crate) async fn last_proven_time(
@@ -394,9 +401,7 @@ pub(crate) async fn last_proven_time(
     time: UnixMicros,
 ) -> Result<Option<Timestamp>> {
     let log = ReadOnlyJournal::of(config, reader)?;
-    let ReadOnlyJournal { disk, keys, .. } = log.clone();
-    let before_gap = move || last_observed_time(&disk, &keys, time);
-    let Some(mut time) = commit_time(blocking("read the history", before_gap).await?) else {
+    let Some(mut time) = commit_time(time_before_gap(&log, time).await?) else {
         return Ok(None);
     };
 

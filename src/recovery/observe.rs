@@ -18,7 +18,7 @@ use driftless_lifecycle::{
     SiteRole, TimelineId, TopologyCertainty, TransitionAction, TransitionEvidence,
     TransitionOverrides, decide, resolve,
 };
-use driftless_teleport::cluster_summary::{ClusterSummary, read_authorities};
+use driftless_teleport::cluster_summary::read_authorities;
 use jiff::Timestamp;
 use serde_json::Value;
 use uuid::Uuid;
@@ -445,12 +445,10 @@ impl ClusterView {
             .filter(|capturer| !pipeline_ownership::is_this_folder(&self.sites.state_dir, capturer))
     }
 
-    /// Returns the items of `site` and their codec, if it has answered, is on the current timeline, and holds the
-    /// `cluster`.
-    pub(crate) async fn current_items(
+    /// Returns the items of `site` and their codec, if it has answered, and is on the current timeline.
+    pub(crate) fn current_items(
         &self,
         site: ConfiguredSite,
-        cluster: &ClusterSummary,
     ) -> Option<(&dyn RowStore, &dyn ItemCodec)> {
         let is_current = self.topology.primary() == Some(site) || self.topology.is_replica(site);
         if !is_current || !self.topology.reading(site).is_answer() {
@@ -458,15 +456,7 @@ impl ClusterView {
         }
 
         let backend = self.sites.backends[site].as_ref()?;
-        let store = &*backend.endpoint.store;
-        let codec = backend.codec.as_deref()?;
-
-        let reading = read_authorities(store, codec);
-        let found = tokio::time::timeout(self.sites.timing.limits.answer, reading).await;
-        let is_same = found
-            .ok()?
-            .is_ok_and(|found| found.cluster == cluster.cluster && found.id == cluster.id);
-        is_same.then_some((store, codec))
+        Some((&*backend.endpoint.store, backend.codec.as_deref()?))
     }
 
     /// Says so if `site` is taken for the primary without the word of the other site.

@@ -442,6 +442,22 @@ fn a_restore_in_place_keeps_the_locks_that_only_the_replica_has() {
 }
 
 #[test]
+fn a_restore_in_place_says_that_it_could_not_read_the_locks_of_the_replica() {
+    let all = Installation::new("unread-locks").with_backup();
+    all.pod.done("backup", &[]);
+    all.pod.done("clone", &[]);
+    purge(&all.a, "/");
+
+    // The replica still answers for its record.
+    all.b.run("alter table kv rename column value to lost");
+
+    let options = ["--to", "src", "--identity", &all.identity()];
+    let restored = all.new_pod().run("restore", &options);
+    assert_says(&restored, 0, &["newer locks may be missing"]);
+    assert_eq!(roles(&all.a), ROLES);
+}
+
+#[test]
 fn a_filter_does_not_turn_a_restore_in_place_into_a_copy() {
     let all = Installation::new("filtered-in-place");
     all.pod.configure(&format!("{}{EXTRACT}", all.yaml));
@@ -586,6 +602,41 @@ fn a_pod_that_returns_after_the_damage_restores_from_the_backup() {
     let to = format!("sqlite://{}", copy.folder.display());
     let refused = all.pod.run("restore", &["--to", &to]);
     assert_says(&refused, 2, &["cannot choose a time", "--identity"]);
+
+    all.pod
+        .done("restore", &["--to", &to, "--identity", &all.identity()]);
+    assert_eq!(roles(&copy), ROLES);
+    assert!(has(&copy, "/web/good"));
+}
+
+#[test]
+fn a_pod_without_a_replica_that_returns_after_the_damage_restores_from_the_backup() {
+    let mut all = Installation::new("returned-alone");
+    all.yaml = format!("pipelines:\n- name: state\n  src: {}\n", all.a.yaml());
+    let all = all.with_backup();
+
+    let first = all.pod.start("run", &[]);
+    until_shipped(&all.pod);
+    assert!(first.stop(PATIENCE).success());
+
+    let other = all.new_pod();
+    let second = run_until_snapshot(&other);
+    put(&all.a, "/web/good");
+    until_shipped(&other);
+    purge(&all.a, "/roles/");
+    until_shipped(&other);
+    assert!(second.stop(PATIENCE).success());
+
+    // Teleport has pruned its events since, so the first journal gets a gap.
+    all.a.run("delete from events");
+    put(&all.a, "/web/late");
+    let _running = all.pod.start("run", &[]);
+    until_shipped(&all.pod);
+
+    let copy = SqliteDb::at(all.pod.folder().join("copy"));
+    let to = format!("sqlite://{}", copy.folder.display());
+    let refused = all.pod.run("restore", &["--to", &to]);
+    assert_says(&refused, 2, &["the cluster was sound until", "--identity"]);
 
     all.pod
         .done("restore", &["--to", &to, "--identity", &all.identity()]);
