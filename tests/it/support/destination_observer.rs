@@ -369,14 +369,19 @@ pub fn revisions(
     use std::io::{BufRead as _, BufReader};
 
     use base64::prelude::{BASE64_STANDARD, Engine as _};
+
+    // `etcdctl` buffers all that it watches, which for a whole replica is gigabytes.
+    let watched = format!("{}{prefix}", db.prefix);
+
     // A watch never ends by itself, so it is read up to this put.
-    const END: &str = "/observer/end";
+    let end = format!("{watched}observer-end");
     let earlier = db.server.revision();
-    db.server.put(END, "");
+    db.server.put(&end, "");
+    db.server.ctl(&["del", &end]);
     let mut watch = db.server.ctl_command(&[
         "watch",
         "--prefix",
-        "/",
+        &watched,
         "-w",
         "json",
         &format!("--rev={}", from + 1),
@@ -397,11 +402,9 @@ pub fn revisions(
         {
             let key = decode(kv["key"].as_str().unwrap());
             let revision = kv["mod_revision"].as_i64().unwrap();
-            has_ended |= key == END && revision > earlier;
-            if let Some(key) = key
-                .strip_prefix(&db.prefix)
-                .filter(|key| key.starts_with(prefix))
-            {
+            if key == end {
+                has_ended |= revision > earlier;
+            } else if let Some(key) = key.strip_prefix(&db.prefix) {
                 let value = kv["value"].as_str().map(|value| decode(&decode(value)));
                 all.entry(revision)
                     .or_default()
