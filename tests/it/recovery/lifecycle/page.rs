@@ -3,7 +3,7 @@
 use driftless_testkit::port;
 use driftless_testkit::program::get;
 use driftless_testkit::teleport::SqliteDb;
-use driftless_testkit::until::{PATIENCE, until};
+use driftless_testkit::until::{PATIENCE, until, within};
 use jiff::{SignedDuration, Timestamp};
 
 use crate::support::brake::held;
@@ -36,7 +36,8 @@ fn the_page_stays_true_through_two_failovers() {
 
     let page = || get(address.parse().unwrap(), "/").unwrap_or_default();
     let shows = |what: &str, holds: &dyn Fn(&str) -> bool| {
-        pod.wait(what, PATIENCE, || holds(&page()));
+        let is_shown = within(PATIENCE, || holds(&page()));
+        assert!(is_shown, "{what}\n{}\n{}", page(), pod.log());
     };
     let shows_primary = |side: &SqliteDb| {
         let file = side.file().display().to_string();
@@ -44,10 +45,12 @@ fn the_page_stays_true_through_two_failovers() {
             primary(page).is_some_and(|card| card.contains(&file))
         });
     };
-    let shows_periods = |count: usize| {
-        shows("one more restorable period", &|page| {
-            let all = bars(page, "Restorable");
-            all.len() == count && all[count - 1][0] < all[count - 1][1]
+    // Bars are not counted: a capture that gets no processor has not observed its source, and the page says so.
+    let shows_period_since = |since: Timestamp| {
+        let now = Timestamp::now();
+        shows("a new restorable period", &|page| {
+            let newest = bars(page, "Restorable").pop();
+            newest.is_some_and(|[from, until]| since <= from && until > now.max(from))
         });
     };
     let pass_seconds = |seconds| {
@@ -55,43 +58,59 @@ fn the_page_stays_true_through_two_failovers() {
         until("a bar has become wide enough", || Timestamp::now() > end);
     };
 
+    let started = Timestamp::now();
     let running = all.run();
     shows_primary(a);
-    shows_periods(1);
+    shows_period_since(started);
 
     // Changes whose events are gone are a gap.
     assert!(running.stop(PATIENCE).success());
     put(a, "/in-the-gap");
     a.run("delete from events");
     pass_seconds(3);
+    let restarted = Timestamp::now();
     let _running = pod.start("run", &[]);
-    shows_periods(2);
+    shows_period_since(restarted);
 
     all.delete_roles();
     held(pod);
     shows("the hold", &|page| page.contains("Held by the brake from"));
     pass_seconds(3);
 
+    let failed_over = Timestamp::now();
     pod.done("promote", &["--source-lost"]);
     shows_primary(b);
     shows("that a is no replica", &|page| {
         page.contains("Not a replica")
     });
-    shows_periods(3);
+    shows_period_since(failed_over);
 
     pod.done("failback", &[]);
     shows("the replica", &|page| page.contains("<b>Replica</b>"));
     shows_primary(b);
 
+    let failed_back = Timestamp::now();
     pod.done("promote", &[]);
     shows_primary(a);
-    shows_periods(4);
+    shows_period_since(failed_back);
 
     let last = page();
     assert!(
         last.contains("timeline 2") && last.contains("timeline 3"),
         "{last}"
     );
+
+    // What was shown earlier is still there.
+    let restorable = bars(&last, "Restorable");
+    for [since, before] in [
+        [started, restarted],
+        [restarted, failed_over],
+        [failed_over, failed_back],
+    ] {
+        let begins_then = |[from, _]: &[Timestamp; 2]| (since..before).contains(from);
+        assert!(restorable.iter().any(begins_then), "{since}: {last}");
+    }
+
     let restores = |at: Timestamp| {
         let to = format!("sqlite://{}/copy", pod.folder().display());
         pod.run(
@@ -99,7 +118,7 @@ fn the_page_stays_true_through_two_failovers() {
             &["--dry-run", "--to", &to, "--at", &at.to_string()],
         )
     };
-    for at in bars(&last, "Restorable").into_iter().flatten() {
+    for at in restorable.into_iter().flatten() {
         assert_says(&restores(at), 0, &["would restore"]);
     }
     for what in ["Not observed", "Undone by a rewind"] {
