@@ -224,13 +224,8 @@ impl BackendInspector for EtcdInspector {
 
     fn damage(&self) -> BoxedFuture<'_, Option<String>> {
         Box::pin(async {
-            // A member reports its alarms when a client connects.
-            let live = EtcdCluster::new(self.cluster.options())?.live().await?;
-            let is_corrupt = live
-                .health
-                .iter()
-                .flat_map(|health| &health.problems)
-                .any(|one| one.contains("CORRUPT"));
+            let problems = self.cluster.problems().await?;
+            let is_corrupt = problems.iter().any(|one| one.contains("CORRUPT"));
             Ok(is_corrupt.then(|| "`etcdctl alarm list` shows CORRUPT".to_owned()))
         })
     }

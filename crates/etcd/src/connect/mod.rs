@@ -319,6 +319,19 @@ impl EtcdCluster {
             .map_err(|error| self.translate_error(attempt, &error))
     }
 
+    /// Returns the problems that the connected member reports now, such as alarms. There are none if only the role
+    /// `root` may read its status.
+    pub(crate) async fn problems(&self) -> Result<Vec<String>> {
+        let attempt = "read the member's status";
+        let status = |mut live: EtcdMemberConnection| async move { live.client.status().await };
+
+        match self.try_ask(attempt, status).await? {
+            Ok(status) => Ok(status.errors().to_vec()),
+            Err(error) if cause(&error) == EtcdErrorCause::Denied => Ok(Vec::new()),
+            Err(error) => Err(self.translate_error(attempt, &error)),
+        }
+    }
+
     /// Runs a conditional transaction once, without a retry. Returns `None` if its conditions did not hold.
     pub(crate) async fn write(&self, attempt: &str, txn: Txn) -> Result<Option<TxnResponse>> {
         let answer = self

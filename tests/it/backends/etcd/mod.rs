@@ -1,5 +1,6 @@
 //! The program with etcd.
 
+mod alarms;
 mod as_destination;
 mod atomicity;
 mod chaos;
