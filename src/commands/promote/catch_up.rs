@@ -21,6 +21,7 @@ use super::{PromotionCandidate, StopServers, planned_failover};
 use crate::commands::promote::PromotionReceipt;
 use crate::config::{Config, LaneCount, PipelineConfig};
 use crate::daemon::pipeline_runner::OpenedPipelines;
+use crate::pipeline::command_reports::VerifyReport;
 use crate::pipeline::live_status::LiveStatus;
 use crate::pipeline::open_pipeline::OpenPipeline;
 use crate::pipeline::status_reasons::StatusReasons;
@@ -134,7 +135,7 @@ async fn bring_last_changes(
 
         if replica.was_quiet && replica.receipt.source_used {
             let route = OpenPipeline::open(config, &replica.slices[0])?;
-            if is_up_to_date(&route).await {
+            if is_up_to_date(&route, &mut replica.receipt).await {
                 if route.pipeline.is_audit() {
                     warn_of_missing_events(&route, false, &mut replica.receipt).await;
                     replica
@@ -502,13 +503,18 @@ pub(super) async fn compare(config: &Config, pipeline: &PipelineConfig) -> Resul
         .with_remedy("If the replica is right, add", "--source-lost")
         .with_remedy("Only if the source is right", "driftless verify --repair"));
     }
+    Ok(left_out_warning(&verified))
+}
+
+/// Says so if a replica that is equal to its source lacks items.
+pub(super) fn left_out_warning(verified: &VerifyReport) -> Option<String> {
     let advice = "`driftless check` names them; they stay at the source";
-    Ok((verified.left_out > 0).then(|| {
+    (verified.left_out > 0).then(|| {
         format!(
             "the replica lacks {} items that its backend cannot hold; {advice}",
             verified.left_out
         )
-    }))
+    })
 }
 
 /// Waits until `goal` is reached.

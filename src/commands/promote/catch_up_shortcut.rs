@@ -8,15 +8,19 @@ use driftless_core::live_cluster_guard::LiveClusterGuard as _;
 use driftless_core::model::Checkpoint;
 use driftless_engine::session_plan::SessionPlan;
 
+use super::PromotionReceipt;
+use super::catch_up::left_out_warning;
 use crate::pipeline::open_pipeline::OpenPipeline;
 use crate::pipeline::pipeline_status::was_consistent;
 use crate::pipeline::{brake_hold, progress_probe, verify};
 use crate::pipeline_ownership;
 
-/// Whether the replica has all that its source has. A cluster's state is also compared.
+/// Whether the replica has all of its source that it can hold. A cluster's state is also compared, and `receipt` says
+/// what was left out.
+///
 /// Call it only if [the stream was quiet](super::source_activity::is_stream_quiet), which rules out sources with
 /// inexact heads.
-pub(super) async fn is_up_to_date(route: &OpenPipeline) -> bool {
+pub(super) async fn is_up_to_date(route: &OpenPipeline, receipt: &mut PromotionReceipt) -> bool {
     let silent = async {
         loop {
             tokio::time::sleep(route.timing.limits.answer).await;
@@ -26,7 +30,7 @@ pub(super) async fn is_up_to_date(route: &OpenPipeline) -> bool {
         }
     };
     tokio::select! {
-        proven = Box::pin(prove(route)) => proven.unwrap_or(false),
+        proven = Box::pin(prove(route, receipt)) => proven.unwrap_or(false),
         () = silent => false,
     }
 }
@@ -41,7 +45,7 @@ pub(super) async fn is_still_up_to_date(route: &OpenPipeline) -> bool {
     }
 }
 
-async fn prove(route: &OpenPipeline) -> Result<bool> {
+async fn prove(route: &OpenPipeline, receipt: &mut PromotionReceipt) -> Result<bool> {
     let Some(record) = progress_probe::inspect(route).await? else {
         return Ok(false);
     };
@@ -64,10 +68,12 @@ async fn prove(route: &OpenPipeline) -> Result<bool> {
     let comparison = verify::compare(route, 0).await?;
     driftless_core::failpoint::reach("promote-compared");
     let verified = &comparison.verified;
-    let is_equal =
-        verified.equal && verified.left_out == 0 && covers_head(route, &frontier).await?;
+    let is_equal = verified.equal && covers_head(route, &frontier).await?;
     if is_equal {
         comparison.save(route);
+        if let Some(warning) = left_out_warning(verified) {
+            receipt.warn(warning);
+        }
     }
     Ok(is_equal)
 }

@@ -804,6 +804,24 @@ fn a_write_is_not_lost_while_another_pipeline_is_compared() {
 }
 
 #[test]
+fn an_item_that_the_replica_cannot_hold_costs_no_second_comparison() {
+    let site = TestSite::new("promote-left-out", "");
+    let source = side(&site, "sqlite", "src", Some(&cluster_items()));
+    let replica = side(&site, "etcd", "promote_left_out", None);
+    site.configure(&format!("src: {}\ndst: {}", source.yaml(), replica.yaml()));
+    // etcd cannot hold an empty value for Teleport.
+    source.set("/empty", "");
+
+    let _running = site.start("run", &[]);
+    site.until_caught_up(PATIENCE);
+    let promoted = site.run("promote", &[]);
+
+    assert_says(&promoted, 0, &["that its backend cannot hold"]);
+    let has_run = promoted.stderr.contains("claimed the pipeline");
+    assert!(!has_run, "{}", promoted.stderr);
+}
+
+#[test]
 fn a_replica_at_the_head_of_its_source_is_still_compared() {
     let (site, _running, [_source, replica]) = beside_run("promote-at-head");
     replica.set("/roles/intruder/params", "{}");
