@@ -10,7 +10,7 @@ use std::time::Duration;
 use driftless_backup::DownloadedJournal;
 use driftless_core::convert::ItemCodec;
 use driftless_core::endpoint::EndpointSettings;
-use driftless_core::error::{Error, Result};
+use driftless_core::error::{CommandObjection, Error, Result};
 use driftless_core::model::{
     BackendItem, ChangeBatch, ChangeOp, LaneClaim, OwnerId, RowChange, UnixMicros,
 };
@@ -24,7 +24,6 @@ use driftless_teleport::cluster_summary::{ClusterSummary, read_authorities};
 use driftless_teleport::filter;
 use driftless_teleport::filter::filter_rules::FilterRules;
 use driftless_teleport::rewind_review::{RewindChoices, RewindComparison, RewindReview};
-use tokio::time::timeout;
 use tracing::subscriber::{NoSubscriber, with_default};
 
 use crate::backup::backup_history;
@@ -32,6 +31,7 @@ use crate::commands::history::show::each_item;
 use crate::config::{Config, PipelineConfig};
 use crate::pipeline::lane_writer::LaneWriter;
 use crate::pipeline::open_pipeline::OpenPipeline;
+use crate::pipeline::progress_probe::answer_within;
 use crate::pipeline::replaced_items::ReplicaOnlyItemFinder;
 use crate::pipeline::source_readers::ReadOnlyJournal;
 use crate::pitr::journal_inspection::HistoryBound;
@@ -73,6 +73,8 @@ pub(crate) struct RewindReviewer {
     pub unrecorded: Option<ReplicaOnlyItemFinder>,
     /// The first error that has hidden something later.
     unread: Option<Error>,
+    /// Why the other site was not read to its end, although it had answered.
+    unread_site: Option<Error>,
 }
 
 impl RewindReviewer {
@@ -85,6 +87,7 @@ impl RewindReviewer {
             foreign: BTreeMap::new(),
             unrecorded: None,
             unread: None,
+            unread_site: None,
         }
     }
 
@@ -241,13 +244,15 @@ impl RewindReviewer {
         limit: Duration,
     ) -> Self {
         let reading = each_row(store, |row| self.note_state(row, codec, age));
-        let read = read_within(limit, reading).await;
+        let read = answer_within(limit, reading).await;
 
+        let read = read.map_err(|error| error.during("read the other side"));
         self.unread = self.unread.or(read.err());
         self
     }
 
-    /// Adds the other site as [`Self::with_store`] does, unless that holds another cluster than the `restored` one.
+    /// Adds what the other site has now, unless that holds another cluster than the `restored` one. If it is not read
+    /// within `limit`, the operator must choose, because its locks are not lost, and another try may get them.
     pub(crate) async fn with_other_site(
         mut self,
         store: &dyn RowStore,
@@ -255,17 +260,17 @@ impl RewindReviewer {
         restored: &ClusterSummary,
         limit: Duration,
     ) -> Self {
-        match read_within(limit, read_authorities(store, codec)).await {
-            Ok(found) if found.cluster == restored.cluster && found.id == restored.id => {
-                self.with_store(store, codec, StateAge::Unknown, limit)
-                    .await
+        let reading = async {
+            let found = read_authorities(store, codec).await?;
+            if found.cluster != restored.cluster || found.id != restored.id {
+                return Ok(());
             }
-            Ok(_) => self,
-            Err(error) => {
-                self.unread.get_or_insert(error);
-                self
-            }
-        }
+
+            each_row(store, |row| self.note_state(row, codec, StateAge::Unknown)).await
+        };
+
+        self.unread_site = answer_within(limit, reading).await.err();
+        self
     }
 
     fn note_state(&mut self, row: RowChange<'_>, codec: &dyn ItemCodec, age: StateAge) {
@@ -308,22 +313,25 @@ impl RewindReviewer {
     pub(crate) fn decide(self, choices: RewindChoices) -> (RewindReview, Option<String>) {
         let mut review = self.rewind.decide(choices);
         review.kept = self.foreign.into_iter().chain(review.kept).collect();
-        (
-            review,
-            self.unread
-                .map(|why| format!("newer locks may be missing: {why}")),
-        )
+
+        let unread = match self.unread_site {
+            Some(why) if choices.locks.is_none() => {
+                review.questions.push(question_of_unread_site(&why));
+                self.unread
+            }
+            accepted => self.unread.or(accepted),
+        };
+
+        let warning = unread.map(|why| format!("newer locks may be missing: {why}"));
+        (review, warning)
     }
 }
 
-/// Awaits a `reading` of the other side. It is a transient error if that takes longer than `limit`.
-async fn read_within<T>(limit: Duration, reading: impl Future<Output = Result<T>>) -> Result<T> {
-    timeout(limit, reading).await.unwrap_or_else(|_| {
-        Err(Error::transient(format!(
-            "the other side was not read within {} s",
-            limit.as_secs_f64()
-        )))
-    })
+fn question_of_unread_site(why: &Error) -> CommandObjection {
+    CommandObjection::new(format!(
+        "the other side may have newer locks, but could not be read ({why}); try again when it can"
+    ))
+    .with_remedy("To go on with the known locks, add", "--locks later")
 }
 
 /// Reads a history without the log lines that are meant for `show`.

@@ -22,15 +22,16 @@ pub(crate) async fn in_time<T>(
     route: &OpenPipeline,
     request: impl Future<Output = Result<T>>,
 ) -> Result<T> {
-    let silent = |_| {
-        Error::transient(format!(
-            "no answer within {} s",
-            route.timing.limits.answer.as_secs_f64()
-        ))
-    };
-    tokio::time::timeout(route.timing.limits.answer, request)
-        .await
-        .map_err(silent)?
+    answer_within(route.timing.limits.answer, request).await
+}
+
+/// Awaits a `request`. It is a transient error if that takes longer than `limit`.
+pub(crate) async fn answer_within<T>(
+    limit: Duration,
+    request: impl Future<Output = Result<T>>,
+) -> Result<T> {
+    let silent = |_| Error::transient(format!("no answer within {} s", limit.as_secs_f64()));
+    tokio::time::timeout(limit, request).await.map_err(silent)?
 }
 
 /// Returns whether a process runs the pipeline, on this machine or another.

@@ -442,7 +442,7 @@ fn a_restore_in_place_keeps_the_locks_that_only_the_replica_has() {
 }
 
 #[test]
-fn a_restore_in_place_says_that_it_could_not_read_the_locks_of_the_replica() {
+fn a_restore_in_place_asks_if_it_cannot_read_the_locks_of_the_replica() {
     let all = Installation::new("unread-locks").with_backup();
     all.pod.done("backup", &[]);
     all.pod.done("clone", &[]);
@@ -452,7 +452,12 @@ fn a_restore_in_place_says_that_it_could_not_read_the_locks_of_the_replica() {
     all.b.run("alter table kv rename column value to lost");
 
     let options = ["--to", "src", "--identity", &all.identity()];
-    let restored = all.new_pod().run("restore", &options);
+    let pod = all.new_pod();
+    let refused = pod.run("restore", &options);
+    assert_says(&refused, 2, &["may have newer locks", "--locks later"]);
+    assert_eq!(roles(&all.a), 0);
+
+    let restored = pod.run("restore", &[&options[..], &["--locks", "later"]].concat());
     assert_says(&restored, 0, &["newer locks may be missing"]);
     assert_eq!(roles(&all.a), ROLES);
 }
@@ -589,6 +594,19 @@ fn a_pod_that_returns_after_the_damage_sends_a_restore_to_the_replica() {
     assert!(has(&all.b, "/web/good"));
 }
 
+/// Fails unless a plain restore is refused with the words `why`, and one from the backup has the last good change.
+fn restores_only_from_the_backup(all: &Installation, why: &str) {
+    let copy = SqliteDb::at(all.pod.folder().join("copy"));
+    let to = format!("sqlite://{}", copy.folder.display());
+    let refused = all.pod.run("restore", &["--to", &to]);
+    assert_says(&refused, 2, &[why, "--identity"]);
+
+    all.pod
+        .done("restore", &["--to", &to, "--identity", &all.identity()]);
+    assert_eq!(roles(&copy), ROLES);
+    assert!(has(&copy, "/web/good"));
+}
+
 #[test]
 fn a_pod_that_returns_after_the_damage_restores_from_the_backup() {
     let all = Installation::new("returned-backup").with_backup();
@@ -598,15 +616,7 @@ fn a_pod_that_returns_after_the_damage_restores_from_the_backup() {
         });
     });
 
-    let copy = SqliteDb::at(all.pod.folder().join("copy"));
-    let to = format!("sqlite://{}", copy.folder.display());
-    let refused = all.pod.run("restore", &["--to", &to]);
-    assert_says(&refused, 2, &["cannot choose a time", "--identity"]);
-
-    all.pod
-        .done("restore", &["--to", &to, "--identity", &all.identity()]);
-    assert_eq!(roles(&copy), ROLES);
-    assert!(has(&copy, "/web/good"));
+    restores_only_from_the_backup(&all, "cannot choose a time");
 }
 
 #[test]
@@ -633,15 +643,7 @@ fn a_pod_without_a_replica_that_returns_after_the_damage_restores_from_the_backu
     let _running = all.pod.start("run", &[]);
     until_shipped(&all.pod);
 
-    let copy = SqliteDb::at(all.pod.folder().join("copy"));
-    let to = format!("sqlite://{}", copy.folder.display());
-    let refused = all.pod.run("restore", &["--to", &to]);
-    assert_says(&refused, 2, &["the cluster was sound until", "--identity"]);
-
-    all.pod
-        .done("restore", &["--to", &to, "--identity", &all.identity()]);
-    assert_eq!(roles(&copy), ROLES);
-    assert!(has(&copy, "/web/good"));
+    restores_only_from_the_backup(&all, "the cluster was sound until");
 }
 
 #[test]
