@@ -399,7 +399,7 @@ impl TestSite {
         let fresh = self.fresh_head();
         let mut awaited = None;
         self.until("the replica has caught up", patience, |status| {
-            has_passed(status, fresh) || has_finished_pass(status, fresh, &mut awaited)
+            has_passed(status, fresh) || has_passed_moving_head(status, fresh, &mut awaited)
         })
     }
 }
@@ -410,18 +410,24 @@ pub fn has_passed(status: &Value, head: u64) -> bool {
 }
 
 fn is_following(status: &Value, head: u64) -> bool {
-    status["consistent"] == true
-        && status["state"] == "following"
-        && status["heads"].as_u64() >= Some(head)
+    knows_head(status, head) && status["state"] == "following"
 }
 
-/// The same for a polled source. Each head asks for another pass, so if one takes longer than a tick, the lag is never
-/// zero. This keeps one head in `awaited`, and compares the frontier with that.
-fn has_finished_pass(status: &Value, head: u64, awaited: &mut Option<String>) -> bool {
-    if status["feed"]["way"] != "compare" || !is_following(status, head) {
+fn knows_head(status: &Value, head: u64) -> bool {
+    status["consistent"] == true && status["heads"].as_u64() >= Some(head)
+}
+
+/// The same for a source whose head moves without a write. Each head of a polled source asks for another pass, and that
+/// of Firestore is a time. So if a pass or a commit takes longer than a tick, the lag is never zero. This keeps one head
+/// in `awaited`, and compares the frontier with that.
+fn has_passed_moving_head(status: &Value, head: u64, awaited: &mut Option<String>) -> bool {
+    let frontier = status["frontier"].as_str().unwrap_or_default();
+    let is_polled = status["feed"]["way"] == "compare" && is_following(status, head);
+    let is_firestore = frontier.starts_with("firestore ") && knows_head(status, head);
+    if !is_polled && !is_firestore {
         return false;
     }
-    let frontier = status["frontier"].as_str().unwrap_or_default();
+
     let Some((series, _)) = frontier.split_once('@') else {
         return false;
     };
