@@ -233,7 +233,8 @@ impl SegmentTableRegistry {
 }
 
 /// Appends `piece`, a part of `batch`, to `out`: as a page if `snapshot` is set, otherwise as a run. Includes a
-/// definition of each table that is new to the segment. Widens `span` to cover the piece's commit times.
+/// definition of each table that is new to the segment. Widens `span` to cover the commit times of a run. A page has
+/// none: its rows may tell when they were written, but that does not show that the journal knows the state of that time.
 ///
 /// # Errors
 /// Bug, when `batch` comes from a scan by cursor, but holds anything other than plain rows, such as a delete.
@@ -299,7 +300,9 @@ pub(crate) fn encode_run(
                 .position(|(table, _)| Arc::ptr_eq(table, row.table));
             last = found.expect("a batch must list the tables of all its rows");
         }
-        span.include(row.at);
+        if snapshot.is_none() {
+            span.include(row.at);
+        }
         let mut stored = StoredRow {
             op: op_number(row),
             fresh: row.fresh,

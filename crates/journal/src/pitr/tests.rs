@@ -683,3 +683,58 @@ fn latest_time_of_a_point_is_not_that_of_a_later_change_in_its_frame() {
     let point = find(&faulty, &RecoveryTarget::Time(7));
     assert_eq!(point.latest.map(jiff::Timestamp::as_microsecond), Some(6));
 }
+
+/// Writes, at the time `now`, a snapshot of one row that was last `modified` at some time, as SQLite tells it. Then
+/// ends the segment, as a restart does.
+fn write_dated_snapshot(writer: &JournalWriter, position: u32, modified: i64, now: i64) {
+    let mut start = ChangeBatch::unpooled();
+    start.begin(&partition(), spot(position), ChangePositionScheme::Ordinal);
+    start.resume_at(spot(position + 1));
+    writer.append(&start, now).unwrap();
+
+    let head = at(spot(position + 1));
+    let snapshot = writer.begin_snapshot(&head, now).unwrap();
+    let mut page = ChangeBatch::unpooled();
+    page.begin(
+        &PartitionId::new("!snapshot/1/kv"),
+        Position::Start,
+        ChangePositionScheme::Key,
+    );
+    let table = page.table(&Arc::default());
+    page.push(ChangeOp::Put, false, table, b"key", b"value", modified);
+    page.resume_at(Position::End);
+    writer.append_page(snapshot, &page, now).unwrap();
+    writer.end_snapshot(snapshot, &head, true, now).unwrap();
+
+    writer.front().roll().unwrap();
+    let later = put(
+        &partition(),
+        spot(position + 1),
+        position + 2,
+        b"key",
+        b"",
+        now + 5,
+    );
+    writer.append(&later, now + 5).unwrap();
+    writer.commit().unwrap();
+}
+
+/// Whatever was deleted since that row was written has left no trace in the snapshot.
+#[test]
+fn time_of_a_row_in_a_snapshot_proves_no_time() {
+    let faulty = FaultyDisk::default();
+    let writer = open(&faulty, options(4_000, None));
+    write_dated_snapshot(&writer, 0, 5, 20);
+
+    assert_eq!(find(&faulty, &RecoveryTarget::Time(10)).latest, None);
+}
+
+#[test]
+fn time_of_a_row_in_a_snapshot_does_not_close_a_gap() {
+    let (faulty, writer) = with_a_gap(&[(1, 1), (2, 1)], "the log was trimmed", 20);
+    write_dated_snapshot(&writer, 10, 5, 20);
+
+    let found = find_point(&disk(&faulty), &keys(None), &RecoveryTarget::Time(10), ALL);
+    let refused = found.unwrap_err().to_string();
+    assert!(refused.contains("captured nothing between"), "{refused}");
+}
