@@ -36,6 +36,9 @@ pub(super) struct DamageReport {
     onsets: Vec<(Timestamp, DetectedDamage)>,
     /// The gaps in which one of the `trips` lies: from its `before` to its `since`.
     gaps: Vec<Range<Timestamp>>,
+    /// The good changes that have come in one transaction with one of the `trips`: from its `before` to its first
+    /// damage. SQLite gives a backlog that way.
+    backlogs: Vec<Range<Timestamp>>,
     /// The last snapshot to which no changes lead.
     first_sight: Option<StoreItemCounts>,
     /// The newest state; `None` from a gap until the next snapshot.
@@ -134,18 +137,27 @@ impl DamageReport {
     }
 
     /// Returns one hold for the disasters that went on after the time `passed`. Leaves out that of a gap in which
-    /// another writer has seen a `good` state: this journal would date it too early.
+    /// another writer has seen a `good` state: this journal would date it too early. Dates that of a backlog by it.
     fn hold(&self, passed: Option<Timestamp>, good: Option<Timestamp>) -> Option<BrakeHold> {
         let is_outdated = |trip: &BrakeHold| {
             let gap = self.gaps.iter().find(|gap| gap.end == trip.since);
             gap.zip(good)
                 .is_some_and(|(gap, good)| gap.start < good && good < gap.end)
         };
+        let redated = |trip: &BrakeHold| {
+            let mut backlogs = self.backlogs.iter();
+            let backlog = backlogs.find(|backlog| Some(backlog.start) == trip.before);
+            let later = good.filter(|good| backlog.is_some_and(|backlog| backlog.contains(good)));
+            BrakeHold {
+                before: later.or(trip.before),
+                ..trip.clone()
+            }
+        };
 
         self.trips
             .iter()
             .filter(|trip| Some(trip.since) > passed && !is_outdated(trip))
-            .cloned()
+            .map(redated)
             .reduce(merged)
     }
 
@@ -278,6 +290,7 @@ impl SnapshotItemCounter {
             trips: Vec::new(),
             onsets: Vec::new(),
             gaps: Vec::new(),
+            backlogs: Vec::new(),
             first_sight: seen.clone(),
             newest: seen,
         }
@@ -345,6 +358,7 @@ impl JournalDamageScanner {
                 trips: Vec::new(),
                 onsets: Vec::new(),
                 gaps: Vec::new(),
+                backlogs: Vec::new(),
                 first_sight: None,
                 newest: None,
             },
@@ -480,6 +494,12 @@ impl JournalDamageScanner {
         let trips = &mut self.verdict.trips;
         let begun = trips
             .pop_if(|last| last.before == trip.before && last.damage.is_same_kind(&trip.damage));
+        if begun.is_none()
+            && let Some(before) = trip.before
+            && let Some(onset) = self.brake.last_onset().and_then(commit_time)
+        {
+            self.verdict.backlogs.push(before..onset);
+        }
         for damage in &all.damages {
             if !begun
                 .iter()
@@ -565,6 +585,7 @@ pub(super) mod tests {
             trips: Vec::new(),
             onsets: Vec::new(),
             gaps: Vec::new(),
+            backlogs: Vec::new(),
             first_sight: seen.clone(),
             newest: seen,
         }
@@ -590,6 +611,34 @@ pub(super) mod tests {
                 ..sight(10, 100)
             };
             assert_eq!(verdict.is_covered(&hold, &consent), is_covered, "{onset}");
+        }
+    }
+
+    #[test]
+    fn damage_in_a_backlog_is_dated_by_the_last_good_state_that_another_writer_has_seen() {
+        let purge = DetectedDamage::Deletions {
+            class: "roles".to_owned(),
+            deleted: 50,
+            of: 100,
+        };
+        let returned = DamageReport {
+            trips: Vec::from_iter(dated(vec![purge], Some(at(10)), at(50))),
+            backlogs: vec![at(10)..at(45)],
+            ..sight(5, 100)
+        };
+
+        // When the last writer has found the source good, and where a restore stops then.
+        for (second, stop) in [(8, 10), (40, 40), (47, 10)] {
+            let mut brake = BackedUpBrakeState {
+                accepted: Some(at(second)),
+                census: Some(census(second, 100)),
+                ..BackedUpBrakeState::default()
+            };
+            for _round in 0..2 {
+                returned.record(&mut brake, Some(at(second - 1)), Some(at(51)));
+                let before = brake.hold.as_ref().and_then(|hold| hold.before);
+                assert_eq!(before, Some(at(stop)), "good at {second}");
+            }
         }
     }
 

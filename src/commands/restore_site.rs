@@ -45,8 +45,8 @@ use crate::pipeline_ownership::{self, PipelineOwnership};
 use crate::pitr::journal_inspection::HistoryBound;
 use crate::pitr::restore::{RestoreWriteOptions, restore};
 use crate::pitr::time_resolver::{
-    BackupHistory, JournalHistory, RecoveryTimeOrigin, find_outrun, newest_backup_entry,
-    offer_backup, point_at, refuse_outrun, time_before_gap,
+    BackupHistory, JournalHistory, RecoveryTimeOrigin, before_backlog, find_outrun,
+    newest_backup_entry, offer_backup, point_at, refuse_outrun, time_before_gap,
 };
 use crate::recovery::cluster_sites::ClusterSites;
 use crate::recovery::execute::release;
@@ -208,8 +208,8 @@ impl RestoreSource {
         Ok(Some(hold))
     }
 
-    /// Fails if the damage lies in a gap after the time `before`, and the last good state does too: the journal cannot
-    /// prove that time, or others know a later one. This machine has `cached` a hold of the replica.
+    /// Fails if the damage lies in a gap or a backlog after the time `before`, and the last good state does too: the
+    /// journal cannot prove that time, or others know a later one. This machine has `cached` a hold of the replica.
     async fn refuse_stale_gap(
         &self,
         config: &Config,
@@ -220,11 +220,18 @@ impl RestoreSource {
             let last = time_before_gap(&self.log, time).await;
             last.is_ok_and(|last| last <= before.as_microsecond())
         };
+        let is_in_backlog = async |time: UnixMicros| {
+            let last = before_backlog(&self.log, time).await;
+            last.is_some_and(|last| last <= before)
+        };
+
         let point = point_at(&self.log, before.as_microsecond()).await;
         let unproven = point
             .err()
             .filter(|error| error.kind() == ErrorKind::Config);
-        if unproven.is_none() && !is_in_gap(before.as_microsecond() + 1).await {
+        let next = before.as_microsecond() + 1;
+        let may_be_backlog = self.reader.src.traits().merges_backlog;
+        if unproven.is_none() && !may_be_backlog && !is_in_gap(next).await {
             return Ok(());
         }
 
@@ -233,9 +240,13 @@ impl RestoreSource {
         let good_times = holds.chain(&cached).filter_map(|hold| hold.before);
         let error = match (unproven, good_times.filter(|time| *time > before).min()) {
             (Some(error), _) => error,
-            (None, Some(later)) if is_in_gap(later.as_microsecond()).await => {
+            (None, Some(later))
+                if is_in_gap(later.as_microsecond()).await
+                    || is_in_backlog(later.as_microsecond()).await =>
+            {
                 Error::config(format!(
-                    "the cluster was sound until {later}, and this journal has a gap after {before}"
+                    "the cluster was sound until {later}, and this journal has no state between \
+                     {before} and the damage"
                 ))
             }
             (None, _) => return Ok(()),

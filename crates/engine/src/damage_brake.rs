@@ -262,6 +262,7 @@ pub struct DamageBrake {
     /// For each partition within a transaction, the time of its first change.
     open_since: BTreeMap<PartitionId, UnixMicros>,
     long_transactions: LongTransactions,
+    last_onset: Option<UnixMicros>,
     /// While this is false, the brake only keeps its census.
     pub is_armed: bool,
     /// The hold whose accepted damage passes.
@@ -286,6 +287,7 @@ impl DamageBrake {
             garbled: SlidingWindowCounter::default(),
             open_since: BTreeMap::new(),
             long_transactions: LongTransactions::default(),
+            last_onset: None,
             is_armed: false,
             accepted: None,
             accepted_until: None,
@@ -340,11 +342,12 @@ impl DamageBrake {
                 .filter(|_| is_overwrite)
                 .into_iter()
                 .chain(self.garbled.first(at));
-            let began = declines
+            let onset = declines
                 .map(|(since, _)| since)
                 .chain(overwrites)
                 .fold(at, UnixMicros::min);
-            let began = self.long_transactions.start_of(began);
+            self.last_onset = Some(onset);
+            let began = self.long_transactions.start_of(onset);
             let through = reach(batch);
             batch.truncate_before(
                 deletions
@@ -365,6 +368,12 @@ impl DamageBrake {
             self.open_since.insert(batch.partition.clone(), since);
         }
         None
+    }
+
+    /// Returns the time of the first change that belongs to the damage of the last hold. The hold itself is dated before
+    /// the whole transaction of that change.
+    pub fn last_onset(&self) -> Option<UnixMicros> {
+        self.last_onset
     }
 
     /// Adds to `backlog` all damage that the changes of `batch` after the position `from` do.

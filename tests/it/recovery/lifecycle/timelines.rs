@@ -619,9 +619,9 @@ fn a_pod_that_returns_after_the_damage_restores_from_the_backup() {
     restores_only_from_the_backup(&all, "cannot choose a time");
 }
 
-#[test]
-fn a_pod_without_a_replica_that_returns_after_the_damage_restores_from_the_backup() {
-    let mut all = Installation::new("returned-alone");
+/// Lets a second pod back up a good change and a disaster of a cluster without a replica, while the first is away.
+fn missed_damage_without_a_replica(name: &str) -> Installation {
+    let mut all = Installation::new(name);
     all.yaml = format!("pipelines:\n- name: state\n  src: {}\n", all.a.yaml());
     let all = all.with_backup();
 
@@ -636,10 +636,26 @@ fn a_pod_without_a_replica_that_returns_after_the_damage_restores_from_the_backu
     purge(&all.a, "/roles/");
     until_shipped(&other);
     assert!(second.stop(PATIENCE).success());
+    all
+}
+
+#[test]
+fn a_pod_without_a_replica_that_returns_after_the_damage_restores_from_the_backup() {
+    let all = missed_damage_without_a_replica("returned-alone");
 
     // Teleport has pruned its events since, so the first journal gets a gap.
     all.a.run("delete from events");
     put(&all.a, "/web/late");
+    let _running = all.pod.start("run", &[]);
+    until_shipped(&all.pod);
+
+    restores_only_from_the_backup(&all, "the cluster was sound until");
+}
+
+/// SQLite gives all that the pod has missed as one transaction.
+#[test]
+fn a_pod_that_finds_the_damage_in_its_backlog_restores_from_the_backup() {
+    let all = missed_damage_without_a_replica("returned-to-backlog");
     let _running = all.pod.start("run", &[]);
     until_shipped(&all.pod);
 
