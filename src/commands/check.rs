@@ -426,7 +426,7 @@ impl FindingCollector {
         if cost.too_large > 0 {
             let named = cost.named.join(", ");
             let what = format!(
-                "{} items are larger than the destination takes ({limit}), so the replica leaves them out: {named}",
+                "the replica leaves out items that are larger than the destination takes ({limit}), {} in all: {named}",
                 cost.too_large
             );
             self.add(

@@ -511,7 +511,7 @@ pub(super) fn left_out_warning(verified: &VerifyReport) -> Option<String> {
     let advice = "`driftless check` names them; they stay at the source";
     (verified.left_out > 0).then(|| {
         format!(
-            "the replica lacks {} items that its backend cannot hold; {advice}",
+            "the replica lacks items that its backend cannot hold, {} in all; {advice}",
             verified.left_out
         )
     })

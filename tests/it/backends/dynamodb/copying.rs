@@ -251,9 +251,8 @@ fn leaves_out_what_is_too_large(name: &str, dst: &str, holds: &dyn Fn(&str) -> b
     let checked = site.run("check", &["-v"]);
     assert_says(&checked, 0, &[]);
     assert!(
-        checked
-            .stdout
-            .contains("1 items are larger than the destination takes"),
+        checked.stdout.contains("larger than the destination takes")
+            && checked.stdout.contains(", 1 in all: "),
         "{}",
         checked.stdout
     );
