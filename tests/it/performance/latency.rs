@@ -382,9 +382,13 @@ fn delays(source: &DistantBackend, sink: &DistantBackend) -> Vec<f64> {
 /// Fails if a step needs more than its `[connections, round trips]`, with a far source and with a far destination.
 /// The budgets leave two fifths of room, because a busy machine adds polls, and pulls requests apart.
 fn assert_within(kind: &str, budgets: [[[u64; 2]; 6]; 2]) {
+    /// Requests that are sent side by side count once only if the last leaves before the first is answered. So this must
+    /// be longer than a busy machine keeps a process waiting.
+    const ROUND_TRIP: Duration = Duration::from_millis(80);
+
     for (far, budget) in ["src", "dst"].into_iter().zip(budgets) {
         let mut spent = Vec::new();
-        story(kind, far, Duration::from_millis(20), 100, |(_, one)| {
+        story(kind, far, ROUND_TRIP, 100, |(_, one)| {
             spent.push([one.connections, one.round_trips])
         });
         let is_within = spent
