@@ -39,7 +39,9 @@ impl TableStream {
         let life = options.rotate_every_seconds * 1000;
         let ends = (life > 0).then(|| now + (life - rng.below(life / 8 + 1)).max(1));
         let salt = rng.next() as u32;
+        let number = self.shards.last().map_or(0, |last| last.number + 1);
         self.shards.push(StreamShard {
+            number,
             id: format!("shardId-{now:020}-{salt:08x}"),
             parent,
             range,

@@ -81,6 +81,8 @@ impl RecentShardReads {
 /// A shard. While it is open, it takes the records of all keys whose hashes are in its range.
 #[derive(Clone, Debug)]
 pub struct StreamShard {
+    /// How many shards of its stream were opened before it. Unlike the name, this does not depend on the clock.
+    pub number: u64,
     /// The shard's name.
     pub id: String,
     /// The name of the shard that this one continues.

@@ -28,7 +28,7 @@ pub fn rank(id: &str) -> (u64, &str) {
 }
 
 fn seen(shard: &StreamShard, now: u64, options: &SimulatorOptions) -> Option<ShardDescription> {
-    let random = |what: u64| mix(options.seed ^ hash(shard.id.as_bytes()) ^ what);
+    let random = |what: u64| mix(options.seed ^ mix(shard.number) ^ what);
     let lag = |what: u64| random(what) % (options.tree_lag_milliseconds + 1);
     if shard.parent.is_some() && now < shard.opened + lag(1) {
         return None;
