@@ -614,60 +614,58 @@ pub(super) mod tests {
         }
     }
 
-    #[test]
-    fn damage_in_a_backlog_is_dated_by_the_last_good_state_that_another_writer_has_seen() {
+    /// The report of a writer that has left at second 10, and finds half of the roles gone at second 50.
+    fn report_after_absence(sight: DamageReport) -> DamageReport {
         let purge = DetectedDamage::Deletions {
             class: "roles".to_owned(),
             deleted: 50,
             of: 100,
         };
-        let returned = DamageReport {
+        DamageReport {
             trips: Vec::from_iter(dated(vec![purge], Some(at(10)), at(50))),
-            backlogs: vec![at(10)..at(45)],
-            ..sight(5, 100)
+            ..sight
+        }
+    }
+
+    /// Fails unless a restore stops at the second `stop`, after another writer has found the source `good`. Recording the
+    /// `report` again must not change that.
+    fn assert_restore_stops(report: &DamageReport, good: StoreItemCounts, stop: Option<i64>) {
+        let passed = at(good.at.as_second() - 1);
+        let mut brake = BackedUpBrakeState {
+            accepted: Some(good.at),
+            census: Some(good.clone()),
+            ..BackedUpBrakeState::default()
         };
 
-        // When the last writer has found the source good, and where a restore stops then.
-        for (second, stop) in [(8, 10), (40, 40), (47, 10)] {
-            let mut brake = BackedUpBrakeState {
-                accepted: Some(at(second)),
-                census: Some(census(second, 100)),
-                ..BackedUpBrakeState::default()
-            };
-            for _round in 0..2 {
-                returned.record(&mut brake, Some(at(second - 1)), Some(at(51)));
-                let before = brake.hold.as_ref().and_then(|hold| hold.before);
-                assert_eq!(before, Some(at(stop)), "good at {second}");
-            }
+        for _round in 0..2 {
+            report.record(&mut brake, Some(passed), Some(at(51)));
+            let before = brake.hold.as_ref().and_then(|hold| hold.before);
+            assert_eq!(before, stop.map(at), "after {good:?}");
         }
     }
 
     #[test]
+    fn damage_in_a_backlog_is_dated_by_the_last_good_state_that_another_writer_has_seen() {
+        let returned = report_after_absence(DamageReport {
+            backlogs: vec![at(10)..at(45)],
+            ..sight(5, 100)
+        });
+
+        assert_restore_stops(&returned, census(8, 100), Some(10));
+        assert_restore_stops(&returned, census(40, 100), Some(40));
+        assert_restore_stops(&returned, census(47, 100), Some(10));
+    }
+
+    #[test]
     fn a_writer_that_returns_judges_only_what_no_other_has_seen() {
-        let purge = DetectedDamage::Deletions {
-            class: "roles".to_owned(),
-            deleted: 50,
-            of: 100,
-        };
-        let returned = DamageReport {
-            trips: Vec::from_iter(dated(vec![purge], Some(at(10)), at(50))),
+        let returned = report_after_absence(DamageReport {
             gaps: vec![at(10)..at(50)],
             ..sight(50, 50)
-        };
+        });
 
-        // When the last writer has found the source good, with how many roles, and where a restore stops then.
-        for (second, roles, stop) in [(10, 100, Some(10)), (40, 100, Some(40)), (40, 51, None)] {
-            let mut brake = BackedUpBrakeState {
-                accepted: Some(at(second)),
-                census: Some(census(second, roles)),
-                ..BackedUpBrakeState::default()
-            };
-            for _round in 0..2 {
-                returned.record(&mut brake, Some(at(second - 1)), Some(at(51)));
-                let before = brake.hold.as_ref().and_then(|hold| hold.before);
-                assert_eq!(before, stop.map(at), "{roles} roles at {second}");
-            }
-        }
+        assert_restore_stops(&returned, census(10, 100), Some(10));
+        assert_restore_stops(&returned, census(40, 100), Some(40));
+        assert_restore_stops(&returned, census(40, 51), None);
     }
 
     #[test]

@@ -380,7 +380,7 @@ fn delays(source: &DistantBackend, sink: &DistantBackend) -> Vec<f64> {
 }
 
 /// Fails if a step needs more than its `[connections, round trips]`, with a far source and with a far destination.
-/// The budgets leave two fifths of room, because a busy machine adds polls, and pulls requests apart.
+/// The budgets lie above what a quiet machine needs, because a busy one adds polls, and pulls requests apart.
 fn assert_within(kind: &str, budgets: [[[u64; 2]; 6]; 2]) {
     /// Requests that are sent side by side count once only if the last leaves before the first is answered. So this must
     /// be longer than a busy machine keeps a process waiting.

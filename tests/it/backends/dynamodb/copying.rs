@@ -250,12 +250,10 @@ fn leaves_out_what_is_too_large(name: &str, dst: &str, holds: &dyn Fn(&str) -> b
     let site = site(name, &source.yaml(), dst);
     let checked = site.run("check", &["-v"]);
     assert_says(&checked, 0, &[]);
-    assert!(
-        checked.stdout.contains("larger than the destination takes")
-            && checked.stdout.contains(", 1 in all: "),
-        "{}",
-        checked.stdout
-    );
+    let counts_one = |line: &str| {
+        line.contains("larger than the destination takes") && line.contains(", 1 in all: ")
+    };
+    assert!(checked.stdout.lines().any(counts_one), "{}", checked.stdout);
     assert!(
         checked.stdout.contains("/zz/… #") && !checked.stdout.contains("planted"),
         "{}",
