@@ -11,7 +11,9 @@ use driftless_core::model::{
     UnixMicros, commit_time,
 };
 use driftless_core::row_transform::RowTransform;
-use driftless_engine::damage_brake::{DamageBrake, DamageBrakeRules, DeletionThreshold, WINDOW};
+use driftless_engine::damage_brake::{
+    BrakeTrip, DamageBrake, DamageBrakeRules, DeletionThreshold, WINDOW,
+};
 use driftless_journal::relay::blocking;
 use driftless_journal::{
     JournalDisk, JournalEventRecord, JournalKeyring, JournalReadOutcome, JournalReader, snapshots,
@@ -480,7 +482,11 @@ impl JournalDamageScanner {
 
         let mut judged = ChangeBatch::unpooled();
         judged.copy_from(batch);
-        let Some(trip) = self.brake.judge(&mut judged, latest) else {
+        let Some(BrakeTrip {
+            hold: trip,
+            damage_began_at,
+        }) = self.brake.judge(&mut judged, latest)
+        else {
             return;
         };
 
@@ -496,9 +502,9 @@ impl JournalDamageScanner {
             .pop_if(|last| last.before == trip.before && last.damage.is_same_kind(&trip.damage));
         if begun.is_none()
             && let Some(before) = trip.before
-            && let Some(onset) = self.brake.last_onset().and_then(commit_time)
+            && let Some(began) = commit_time(damage_began_at)
         {
-            self.verdict.backlogs.push(before..onset);
+            self.verdict.backlogs.push(before..began);
         }
         for damage in &all.damages {
             if !begun

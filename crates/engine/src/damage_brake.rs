@@ -244,6 +244,15 @@ impl LongTransactions {
     }
 }
 
+/// What [`DamageBrake::judge`] has found in a batch.
+#[derive(Debug, PartialEq)]
+pub struct BrakeTrip {
+    /// It is dated before the whole transaction in which the damage began.
+    pub hold: BrakeHold,
+    /// The commit time of the first change that belongs to the damage.
+    pub damage_began_at: UnixMicros,
+}
+
 /// The census of one replica, including the changes that are on their way there.
 #[derive(Clone)]
 pub struct DamageBrake {
@@ -262,7 +271,6 @@ pub struct DamageBrake {
     /// For each partition within a transaction, the time of its first change.
     open_since: BTreeMap<PartitionId, UnixMicros>,
     long_transactions: LongTransactions,
-    last_onset: Option<UnixMicros>,
     /// While this is false, the brake only keeps its census.
     pub is_armed: bool,
     /// The hold whose accepted damage passes.
@@ -287,7 +295,6 @@ impl DamageBrake {
             garbled: SlidingWindowCounter::default(),
             open_since: BTreeMap::new(),
             long_transactions: LongTransactions::default(),
-            last_onset: None,
             is_armed: false,
             accepted: None,
             accepted_until: None,
@@ -300,9 +307,9 @@ impl DamageBrake {
         self.apply(row, from_sink, None, None);
     }
 
-    /// Judges a batch of the change stream. If the brake trips, cuts `batch` before the damage, and returns the hold.
+    /// Judges a batch of the change stream. If the brake trips, cuts `batch` before the damage.
     /// The census is useless after that. `now` stands in for unknown commit times.
-    pub fn judge(&mut self, batch: &mut ChangeBatch, now: UnixMicros) -> Option<BrakeHold> {
+    pub fn judge(&mut self, batch: &mut ChangeBatch, now: UnixMicros) -> Option<BrakeTrip> {
         let mut deletions = Vec::new();
         let accepted = self.accepted.clone();
         let mut open_since = self.open_since.remove(&batch.partition);
@@ -346,7 +353,6 @@ impl DamageBrake {
                 .map(|(since, _)| since)
                 .chain(overwrites)
                 .fold(at, UnixMicros::min);
-            self.last_onset = Some(onset);
             let began = self.long_transactions.start_of(onset);
             let through = reach(batch);
             batch.truncate_before(
@@ -356,11 +362,14 @@ impl DamageBrake {
                     .map_or(index, |(first, _)| *first),
             );
             let before = commit_time(began.saturating_sub(1));
-            let hold = BrakeHold::naming(damages, commit_time(now).unwrap_or_default());
-            return hold.map(|hold| BrakeHold {
-                before,
-                through,
-                ..hold
+            let hold = BrakeHold::naming(damages, commit_time(now).unwrap_or_default())?;
+            return Some(BrakeTrip {
+                hold: BrakeHold {
+                    before,
+                    through,
+                    ..hold
+                },
+                damage_began_at: onset,
             });
         }
 
@@ -368,12 +377,6 @@ impl DamageBrake {
             self.open_since.insert(batch.partition.clone(), since);
         }
         None
-    }
-
-    /// Returns the time of the first change that belongs to the damage of the last hold. The hold itself is dated before
-    /// the whole transaction of that change.
-    pub fn last_onset(&self) -> Option<UnixMicros> {
-        self.last_onset
     }
 
     /// Adds to `backlog` all damage that the changes of `batch` after the position `from` do.

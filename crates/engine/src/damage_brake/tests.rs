@@ -171,7 +171,8 @@ fn brake() -> DamageBrake {
 }
 
 fn judge(brake: &mut DamageBrake, changes: &[Vec<Change>]) -> Option<BrakeHold> {
-    brake.judge(&mut batch(changes), 9000 * SECOND)
+    let trip = brake.judge(&mut batch(changes), 9000 * SECOND)?;
+    Some(trip.hold)
 }
 
 fn damage(changes: &[Vec<Change>]) -> Option<DetectedDamage> {
@@ -405,7 +406,7 @@ fn a_hold_cuts_the_batch_before_the_first_deletion_of_the_damage() {
         put("apps/2", "", 1001),
         deletes("roles", 1..9, 1002),
     ]);
-    let hold = brake().judge(&mut changes, 9000 * SECOND).unwrap();
+    let hold = brake().judge(&mut changes, 9000 * SECOND).unwrap().hold;
 
     assert_eq!(changes.upto(), &position(2));
     assert_eq!(hold.before.unwrap().as_microsecond(), 1000 * SECOND - 1);

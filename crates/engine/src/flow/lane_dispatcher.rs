@@ -65,7 +65,8 @@ impl LaneDispatcher {
         let hold = self
             .brake
             .as_mut()
-            .and_then(|brake| brake.judge(&mut batch, now));
+            .and_then(|brake| brake.judge(&mut batch, now))
+            .map(|trip| trip.hold);
         if hold.is_none() || !batch.resume_points().is_empty() {
             self.batch(batch)?;
         }

@@ -182,7 +182,7 @@ fn only_a_disaster_trips_the_brake() {
     for (case, changes, expected) in table {
         let damage = brake(&cluster())
             .judge(&mut batch(&changes), 1)
-            .map(|hold| hold.damage.to_string())
+            .map(|trip| trip.hold.damage.to_string())
             .unwrap_or_default();
         assert!(
             damage.contains(expected) && damage.is_empty() == expected.is_empty(),
@@ -205,7 +205,7 @@ fn a_hold_names_the_start_of_the_damage_and_lets_earlier_changes_pass() {
         ]
         .concat(),
     );
-    let hold = brake.judge(&mut changes, 1).unwrap();
+    let hold = brake.judge(&mut changes, 1).unwrap().hold;
     assert_eq!(hold.before.unwrap().as_microsecond(), 4_999_999);
     assert_eq!(
         (changes.len(), changes.upto()),
@@ -259,7 +259,8 @@ fn an_overwrite_has_begun_with_the_first_one_of_the_last_five_minutes() {
     ] {
         let hold = brake(&cluster())
             .judge(&mut batch(&[earlier, at(400, last)]), 1)
-            .unwrap();
+            .unwrap()
+            .hold;
         assert_eq!(hold.before.unwrap().as_microsecond(), began * 1_000_000 - 1);
     }
 }
@@ -283,6 +284,7 @@ fn an_overwrite_counts_outside_the_sample_of_a_large_class() {
                 .clone()
                 .judge(&mut batch(&changes), 1)
                 .unwrap()
+                .hold
                 .before
                 .unwrap()
                 .as_second(),
@@ -321,6 +323,6 @@ fn a_purge_that_begins_at_the_end_of_a_long_backlog_counts_as_one() {
         ..change
     }));
 
-    let hold = brake(&cluster()).judge(&mut with_backlog(&changes, 7), 0);
-    assert_eq!(hold.unwrap().before.unwrap().as_microsecond(), 999_999);
+    let trip = brake(&cluster()).judge(&mut with_backlog(&changes, 7), 0);
+    assert_eq!(trip.unwrap().hold.before.unwrap().as_microsecond(), 999_999);
 }

@@ -337,8 +337,8 @@ fn live_a_year(users: usize, seed: u64, moments: usize) {
         );
         for disaster in cluster.disasters() {
             let TimedChange { key, value, .. } = &disaster[0];
-            let hold = cluster.brake.clone().judge(&mut batch(&disaster), 1);
-            assert!(hold.is_some(), "step {step}: {key} {value}");
+            let trip = cluster.brake.clone().judge(&mut batch(&disaster), 1);
+            assert!(trip.is_some(), "step {step}: {key} {value}");
             assert!(
                 cluster.holds_resync(&cluster.brake, &disaster),
                 "step {step}: {key} {value}"
