@@ -108,10 +108,15 @@ pub(crate) struct RestoreSource {
 }
 
 /// The holds that others know of a journal's timeline.
-#[derive(Default)]
 struct WitnessedHolds {
     of_replica: Vec<BrakeHold>,
     of_backup: Option<BrakeHold>,
+}
+
+impl WitnessedHolds {
+    fn all(&self) -> impl Iterator<Item = &BrakeHold> {
+        self.of_replica.iter().chain(&self.of_backup)
+    }
 }
 
 impl RestoreSource {
@@ -147,9 +152,9 @@ impl RestoreSource {
         let accepted = progress.complete.and_then(commit_time).max(state.resumed);
 
         let began = self.first_snapshot_time().await;
-        let mut witnessed = WitnessedHolds::default();
+        let mut witnessed = None;
         if began > accepted {
-            witnessed = Box::pin(self.ask_witnesses(config)).await?;
+            witnessed = Some(Box::pin(self.ask_witnesses(config)).await?);
         }
         let cached = state
             .replica_hold
@@ -162,16 +167,17 @@ impl RestoreSource {
             is_open && (Some(onset(hold)) < began || hold.gap_in.is_some())
         };
         let unseen = witnessed
-            .of_replica
             .iter()
-            .chain(&witnessed.of_backup)
+            .flat_map(WitnessedHolds::all)
             .chain(&cached)
             .filter(|hold| is_unseen(hold))
             .min_by_key(|hold| onset(hold));
 
         if let Some(hold) = unseen.filter(|hold| Some(onset(hold)) < began) {
             let error = no_time_before(hold, "before this journal began");
-            let can_fail_over = witnessed.of_replica.iter().any(is_unseen);
+            let can_fail_over = witnessed
+                .as_ref()
+                .is_some_and(|holds| holds.of_replica.iter().any(is_unseen));
             return Err(self
                 .offer_other_copies(config, error, can_fail_over)?
                 .with_remedy("For the damaged state, add", "--at end"));
@@ -204,17 +210,19 @@ impl RestoreSource {
             return Err(offer_backup(error, &self.reader));
         };
 
-        Box::pin(self.refuse_stale_gap(config, before, cached)).await?;
+        Box::pin(self.require_last_good_state(config, before, cached, witnessed)).await?;
         Ok(Some(hold))
     }
 
     /// Fails if the damage lies in a gap or a backlog after the time `before`, and the last good state does too: the
     /// journal cannot prove that time, or others know a later one. This machine has `cached` a hold of the replica.
-    async fn refuse_stale_gap(
+    /// `witnessed` is set if the others were asked already.
+    async fn require_last_good_state(
         &self,
         config: &Config,
         before: Timestamp,
         cached: Option<BrakeHold>,
+        witnessed: Option<WitnessedHolds>,
     ) -> Result<()> {
         let is_in_gap = async |time: UnixMicros| {
             let last = time_before_gap(&self.log, time).await;
@@ -235,9 +243,14 @@ impl RestoreSource {
             return Ok(());
         }
 
-        let witnessed = Box::pin(self.ask_witnesses(config)).await?;
-        let holds = witnessed.of_replica.iter().chain(&witnessed.of_backup);
-        let good_times = holds.chain(&cached).filter_map(|hold| hold.before);
+        let witnessed = match witnessed {
+            Some(known) => known,
+            None => Box::pin(self.ask_witnesses(config)).await?,
+        };
+        let good_times = witnessed
+            .all()
+            .chain(&cached)
+            .filter_map(|hold| hold.before);
         let error = match (unproven, good_times.filter(|time| *time > before).min()) {
             (Some(error), _) => error,
             (None, Some(later))
