@@ -1,7 +1,7 @@
 # The image of driftless, which runs as `nobody`. Build it in the root of a checkout, or of a source archive:
 #   docker build -f packaging/Dockerfile -t registry.example.com/driftless:0.1.0 \
 #     --build-arg COMMIT=$(git rev-parse --short=12 HEAD) .
-FROM rust:1.95.0-bookworm AS build
+FROM rust:1.100.1-bookworm AS build
 WORKDIR /driftless
 COPY scripts/needs.sh scripts/
 RUN scripts/needs.sh build

@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 
 /// The allocator of this program. Batches move between threads all the time, and under that load the system's allocator
-/// lets the heap grow. `.cargo/config.toml` builds it without large pages.
+/// lets the heap grow.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

@@ -18,7 +18,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 60
     container:
-      image: rust:1.95.0-bookworm
+      image: rust:1.100.1-bookworm
       # The tests of a full disk mount a small one, and the tests that kill leave orphans to reap.
       options: --privileged --init
     steps:

@@ -13,7 +13,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 240
     container:
-      image: rust:1.95.0-bookworm
+      image: rust:1.100.1-bookworm
       # See gate.yml.
       options: --privileged --init
     env:

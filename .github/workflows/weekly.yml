@@ -37,7 +37,7 @@ jobs:
       matrix:
         command: ${{ fromJSON(needs.list.outputs.commands) }}
     container:
-      image: rust:1.95.0-bookworm
+      image: rust:1.100.1-bookworm
       # See gate.yml.
       options: --privileged --init
     env:

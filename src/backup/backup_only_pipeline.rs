@@ -1,7 +1,6 @@
 //! Runs a pipeline without a destination: reads its source into the journal, for its backup. The source may forget the
 //! changes that the journal has.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -54,7 +53,7 @@ pub(crate) async fn run(
     let capturing = async {
         tokio::select! {
             ended = capturing => ended,
-            never = report_lag(reader, status, config.timing.periods.backup) => match never {},
+            never = report_lag(reader, status, config.timing.periods.backup) => never,
         }
     };
     let ended = ControlSocketServer::bind(&local)?
@@ -64,9 +63,9 @@ pub(crate) async fn run(
 }
 
 /// Shows how far the journal is behind, for a pipeline whose events go into another one's backup.
-async fn report_lag(reader: &JournalRelay, status: &LiveStatus, every: Duration) -> Infallible {
+async fn report_lag(reader: &JournalRelay, status: &LiveStatus, every: Duration) -> ! {
     if status.reports().backup.is_some() || status.get().progress.phase == PipelinePhase::Promoted {
-        return std::future::pending().await;
+        std::future::pending::<!>().await;
     }
 
     let mut complete = None;
@@ -92,7 +91,7 @@ async fn capture(
     status: &LiveStatus,
     longest: Duration,
     is_member: bool,
-) -> Result<Infallible> {
+) -> Result<!> {
     let pipeline = status.get().name;
     let mut failures = 0;
     loop {

@@ -1,6 +1,5 @@
 //! Ships the audit events and the recordings of a cluster, beside its state. None of them delays the state.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 
 use driftless_backup::{
@@ -128,7 +127,7 @@ impl BackupMemberShipper {
     pub(super) async fn run(
         &self,
         mut targets: watch::Receiver<Option<BackupShippingTarget>>,
-    ) -> Infallible {
+    ) -> ! {
         let period = self.config.timing.periods.backup;
         let mut healed = None;
         let mut losses = 0;

@@ -1,6 +1,5 @@
 //! Ships a pipeline's journal while the pipeline runs. No error of a backup ends or delays the pipeline.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -142,13 +141,13 @@ impl ContinuousBackup {
                 );
             }
         });
-        let done = tokio::select! { done = work => done, never = report(&status, timing.periods.tick) => match never {} };
+        let done = tokio::select! { done = work => done, never = report(&status, timing.periods.tick) => never };
         drop(stops);
         drop(shipping.await);
         done
     }
 
-    async fn rounds(&mut self) -> Infallible {
+    async fn rounds(&mut self) -> ! {
         let periods = self.timing.periods;
         let mut proof: Option<BoxedFuture<'static, Timestamp>> = None;
         loop {
@@ -446,7 +445,7 @@ async fn observe_primary(
 }
 
 /// Keeps the backup's age current, also while the bucket is silent. For a pipeline without a replica, that is its lag.
-async fn report(status: &LiveStatus, every: Duration) -> Infallible {
+async fn report(status: &LiveStatus, every: Duration) -> ! {
     let pipeline = status.get().name;
     loop {
         let BackupStatus {

@@ -4,10 +4,7 @@
 
 use std::ffi::c_long;
 
-/// The option `mi_option_purge_delay` of `mimalloc.h`. Its number has been the same since version 1.8.
-const PURGE_DELAY: libmimalloc_sys::mi_option_t = 15;
-
-/// Value for [`PURGE_DELAY`], in milliseconds. The allocator waits this long before it returns free memory
+/// The option `purge_delay`, in milliseconds. The allocator waits this long before it returns free memory
 /// to the system. With the default of 1000, resident memory fluctuates by about half. With less than 50, the allocator
 /// returns memory that it soon needs again, and the system must clear that memory each time.
 const PURGE_DELAY_MS: c_long = 50;
@@ -29,10 +26,8 @@ pub(super) fn fit_to(memory: u64) {
 }
 
 /// Does nothing if the user has set the allocator's own environment variable.
-#[allow(unsafe_code)] // A function of the allocator's interface that has no safe wrapper.
 fn set_purge_delay(milliseconds: c_long) {
     if std::env::var_os("MIMALLOC_PURGE_DELAY").is_none() {
-        // SAFETY: the call only stores a number, and no other thread reads it meanwhile; see above.
-        unsafe { libmimalloc_sys::mi_option_set(PURGE_DELAY, milliseconds) };
+        mimalloc::option_set(mimalloc::sys::mi_option_purge_delay, milliseconds);
     }
 }

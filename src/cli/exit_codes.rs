@@ -4,6 +4,7 @@
 //! the process. The line for a panic names the source location. It contains the panic's message only if that message is
 //! a constant of the program, because a formatted message could hold data.
 
+use std::fmt::Display;
 use std::io::Write as _;
 use std::panic::PanicHookInfo;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -95,15 +96,20 @@ pub(crate) fn install_panic_hook(json: bool) {
     }));
 }
 
+/// Returns the message for a thread that the system has refused, for the reason `why`.
+pub(super) fn thread_refused(why: impl Display) -> String {
+    format!(
+        "cannot start a thread: {why}; raise `ulimit -u`, `TasksMax` or the pod's limit of processes"
+    )
+}
+
 fn describe(info: &PanicHookInfo<'_>) -> String {
-    // Tokio has no error for this.
+    // `spawn_blocking` has no error for this.
     if let Some(why) = info
         .payload_as_str()
         .and_then(|text| text.strip_prefix("OS can't spawn worker thread: "))
     {
-        return format!(
-            "cannot start a thread: {why}; raise `ulimit -u`, `TasksMax` or the pod's limit of processes"
-        );
+        return thread_refused(why);
     }
     let place = info.location().map_or_else(
         || "an unknown place".into(),

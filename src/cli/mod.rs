@@ -140,8 +140,10 @@ fn block_on<T>(command: impl Future<Output = Result<T>>) -> Result<T> {
         .enable_all()
         .thread_name("driftless")
         .build();
-    let runtime =
-        runtime.map_err(|error| Error::transient("cannot start the runtime").because(error))?;
+    let runtime = runtime.map_err(|error| match error.kind() {
+        std::io::ErrorKind::WouldBlock => Error::transient(exit_codes::thread_refused(error)),
+        _ => Error::transient("cannot start the runtime").because(error),
+    })?;
     runtime.spawn(wait_registry::log_long_waits());
 
     // ORDERING: SeqCst for both, see the panic hook.

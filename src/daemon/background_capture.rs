@@ -3,7 +3,6 @@
 //!
 //! Otherwise the pipeline starts the capture, because only its checkpoint says where a new journal must begin.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 
 use driftless_backup::BackupRepository;
@@ -73,11 +72,7 @@ impl BackgroundCaptureStarter {
     }
 
     /// Watches the pipeline with this `status`. Audit events are captured wherever their `leader` is backed up.
-    pub(super) async fn run(
-        &mut self,
-        status: &LiveStatus,
-        leader: Option<&LiveStatus>,
-    ) -> Infallible {
+    pub(super) async fn run(&mut self, status: &LiveStatus, leader: Option<&LiveStatus>) -> ! {
         let mut was_needed = false;
         let mut last_error = None;
         loop {

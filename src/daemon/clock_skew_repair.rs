@@ -1,8 +1,6 @@
 //! Has the replica repaired after this machine's clock was ahead. Meanwhile items looked expired and were left out, and
 //! the source does not send them again. The sign is that the clock goes back, within a process or between two.
 
-use std::convert::Infallible;
-
 use driftless_core::timing_settings::{wall_clock, went_back};
 
 use crate::pipeline::live_status::LiveStatus;
@@ -12,7 +10,7 @@ const WAS_AHEAD: &str =
     "this machine's clock was set back, so the replica may lack items that only seemed expired";
 
 /// Reports a difference whenever the clock has gone back. The engine then repairs the replica.
-pub(crate) async fn watch(route: &OpenPipeline, status: &LiveStatus) -> Infallible {
+pub(crate) async fn watch(route: &OpenPipeline, status: &LiveStatus) -> ! {
     let tick = || tokio::time::sleep(route.timing.periods.tick);
     let mut seen = route.local.progress().clock;
     let mut saved = 0;

@@ -4,7 +4,6 @@
 //! The authorities are read every few seconds, and everything is compared after the start and every `verify_every`. A
 //! difference goes into the status. That turns readiness off, and makes the engine repair the replica.
 
-use std::convert::Infallible;
 use std::time::{Duration, Instant};
 
 use driftless_core::error::Result;
@@ -22,13 +21,9 @@ use crate::pipeline::open_pipeline::OpenPipeline;
 use crate::pipeline::{progress_probe, tamper_alarm, verify};
 
 /// Watches the replica of `route`, if its pipeline asks for that.
-pub(crate) async fn watch(
-    config: &Config,
-    route: &OpenPipeline,
-    status: &LiveStatus,
-) -> Infallible {
+pub(crate) async fn watch(config: &Config, route: &OpenPipeline, status: &LiveStatus) -> ! {
     let Some(every) = route.pipeline.verify_every else {
-        return std::future::pending().await;
+        std::future::pending::<!>().await;
     };
     let age = || {
         let at = route.local.state().verified?;

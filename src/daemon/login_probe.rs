@@ -3,7 +3,6 @@
 //! Open connections outlive a changed password, and stay with a server that has lost its name. A pipeline on them would
 //! look healthy while it follows a server that nobody writes to, or until the restart that it cannot survive.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 
 use driftless_core::endpoint::{BackendInspector, NewConnectionProbe, PipelineSide};
@@ -28,7 +27,7 @@ impl LoginProbedEndpoint {
         status: &LiveStatus,
         local: &StateDir,
         timing: TimingSettings,
-    ) -> Infallible {
+    ) -> ! {
         let side = self.side;
         let mut confirmed: UnixMicros = wall_clock();
         let mut requests = (side == PipelineSide::Source).then(|| status.engine().login_requests());
@@ -59,7 +58,7 @@ impl LoginProbedEndpoint {
                     local.limit_complete(confirmed);
                     drop(request);
                     drop(requests);
-                    return std::future::pending().await;
+                    std::future::pending::<!>().await;
                 }
                 Ok(NewConnectionProbe { problem, .. }) => {
                     confirmed = begun;

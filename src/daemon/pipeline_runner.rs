@@ -125,7 +125,7 @@ impl OpenedPipelineJob {
                     let watch = Box::pin(ca_pins::watch(&route, self.status.clone()));
                     tokio::select! {
                         ended = Box::pin(whenever_assigned(config, *route, self.status.clone(), self.leader, stops)) => ended,
-                        never = watch => match never {},
+                        never = watch => never,
                     }
                 }
                 PipelineKind::Objects(route, announcer) => {
@@ -191,7 +191,7 @@ impl OpenedPipelineJob {
             };
             tokio::select! {
                 ended = work => ended,
-                never = Box::pin(stand_in.run(&self.status, leader.as_ref())) => match never {},
+                never = Box::pin(stand_in.run(&self.status, leader.as_ref())) => never,
             }
         };
         match self.backup {
@@ -754,7 +754,7 @@ async fn saving_progress<T>(
     tokio::select! {
         biased;
         // First, so that the time is saved before the pipeline acts on it.
-        never = clock_skew_repair::watch(route, status) => match never {},
+        never = clock_skew_repair::watch(route, status) => never,
         result = pipeline => {
             let status = status.get();
             let is_whole = status.is_settled
@@ -766,8 +766,8 @@ async fn saving_progress<T>(
             result
         }
         never = note => never,
-        never = Box::pin(crate::pipeline::tamper_alarm::watch(route, status)) => match never {},
-        never = Box::pin(drift_monitor::watch(config, route, status)) => match never {},
+        never = Box::pin(crate::pipeline::tamper_alarm::watch(route, status)) => never,
+        never = Box::pin(drift_monitor::watch(config, route, status)) => never,
     }
 }
 

@@ -4,7 +4,6 @@
 //! for a pipeline that has stopped.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::sync::Arc;
 
 use axum::routing::get;
@@ -95,9 +94,9 @@ impl ProtectionMonitor {
 
         tokio::select! {
             () = self.answer(&over) => {}
-            never = self.watch(&notices, &is_protected) => match never {},
-            never = self.deliver(waiting) => match never {},
-            never = self.beat(protection) => match never {},
+            never = self.watch(&notices, &is_protected) => never,
+            never = self.deliver(waiting) => never,
+            never = self.beat(protection) => never,
         }
     }
 
@@ -136,7 +135,7 @@ impl ProtectionMonitor {
         self: &Arc<Self>,
         notices: &broadcast::Sender<WebhookPayload>,
         is_protected: &watch::Sender<bool>,
-    ) -> Infallible {
+    ) -> ! {
         let periods = self.written.timing.periods;
         let begun = Instant::now();
         let mut debouncer = VerdictDebouncer::new(periods.notify, self.folder().state().notified);
@@ -182,7 +181,7 @@ impl ProtectionMonitor {
     }
 
     /// Sends the notices in their order.
-    async fn deliver(&self, mut waiting: broadcast::Receiver<WebhookPayload>) -> Infallible {
+    async fn deliver(&self, mut waiting: broadcast::Receiver<WebhookPayload>) -> ! {
         loop {
             match waiting.recv().await {
                 Ok(notice) => {
@@ -196,13 +195,13 @@ impl ProtectionMonitor {
                         "notifications are lost: `notify.url` has not taken them"
                     );
                 }
-                Err(broadcast::error::RecvError::Closed) => return std::future::pending().await,
+                Err(broadcast::error::RecvError::Closed) => std::future::pending::<!>().await,
             }
         }
     }
 
     /// Sends the heartbeat while the cluster is protected.
-    async fn beat(&self, mut protection: watch::Receiver<bool>) -> Infallible {
+    async fn beat(&self, mut protection: watch::Receiver<bool>) -> ! {
         let periods = self.written.timing.periods;
         let mut has_failed = false;
 

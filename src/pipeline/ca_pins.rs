@@ -1,7 +1,6 @@
 //! What `run` and `drill` tell each other through a pipeline's folder: the authorities that the pipeline first saw, and
 //! the time of the last drill that passed.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -47,10 +46,7 @@ pub(crate) async fn note(local: &StateDir, store: &dyn RowStore, bodies: &dyn It
 }
 
 /// Notes the pins of a cluster as soon as its replica is complete, and keeps the metric of its drills up to date.
-pub(crate) fn watch(
-    route: &OpenPipeline,
-    status: LiveStatus,
-) -> impl Future<Output = Infallible> + use<> {
+pub(crate) fn watch(route: &OpenPipeline, status: LiveStatus) -> impl Future<Output = !> + use<> {
     let can_be_drilled = route.pipeline.is_standby() && route.sink.control.is_some();
     let local = route.local.clone();
     let store = Arc::clone(&route.whole_sink);

@@ -1,8 +1,6 @@
 //! Shows and clears the alarm that an audit pipeline raises when it refuses to change or remove events. The replica's
 //! control record has it, so it outlives the process, and `resume` works from any machine.
 
-use std::convert::Infallible;
-
 use driftless_core::append_only_policy::{AuditLogComparison, TamperAlarm};
 use driftless_core::control_record::{ControlRecord, ControlRecordStore};
 use driftless_core::error::Result;
@@ -37,9 +35,9 @@ pub(crate) async fn read(route: &OpenPipeline) -> Result<Option<TamperAlarm>> {
 }
 
 /// Keeps `status` and the metric at what the replica has recorded.
-pub(crate) async fn watch(route: &OpenPipeline, status: &LiveStatus) -> Infallible {
+pub(crate) async fn watch(route: &OpenPipeline, status: &LiveStatus) -> ! {
     if control(route).is_none() {
-        return std::future::pending().await;
+        std::future::pending::<!>().await;
     }
     let metric = gauge!(names::AUDIT_TAMPERED, "pipeline" => route.pipeline.name.clone());
     loop {

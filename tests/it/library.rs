@@ -1,5 +1,6 @@
 //! driftless inside another program: the `Replicator`, and the examples.
 
+use std::assert_matches;
 use std::path::Path;
 use std::process::{Child, Command};
 use std::sync::Arc;
@@ -83,10 +84,10 @@ fn a_program_checks_copies_runs_verifies_and_promotes() {
     assert_eq!(promote(false).unwrap_err().kind(), ErrorKind::Config);
     promote(true).unwrap();
     assert_eq!(state(), PipelineState::Promoted);
-    assert!(matches!(
+    assert_matches!(
         runtime.block_on(replicator.gate()),
         Ok(driftless::StartupGateDecision::Open { .. })
-    ));
+    );
     assert!(!running.is_finished());
     drop(stops);
     runtime.block_on(running).unwrap().unwrap();

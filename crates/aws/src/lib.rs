@@ -181,7 +181,7 @@ fn setting(found: &SdkConfig, service: &str, variable: &str, key: &str) -> Resul
 /// # Errors
 /// Config if no region is found. Refused if no credentials are found. Transient if their provider does not answer.
 pub async fn find(account: &AwsSettings) -> Result<SharedAwsConfig> {
-    let mut loader = aws_config::defaults(BehaviorVersion::v2026_01_12())
+    let mut loader = aws_config::defaults(BehaviorVersion::v2026_12_14())
         .identity_cache(IdentityCache::no_cache());
     if let Some(region) = region(account).await? {
         loader = loader.region(region);

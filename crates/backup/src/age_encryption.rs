@@ -279,7 +279,9 @@ mod tests {
         assert_eq!(unpack(&zstd::bulk::compress(b"", 1).unwrap()).unwrap(), b"");
 
         assert_eq!(unpack(&packed.repeat(2)), None);
-        let undeclared = zstd::stream::encode_all(&b"lines"[..], 1).unwrap();
-        assert_eq!(unpack(&undeclared), None);
+
+        let mut undeclared = zstd::bulk::Compressor::new(1).unwrap();
+        undeclared.include_contentsize(false).unwrap();
+        assert_eq!(unpack(&undeclared.compress(b"lines").unwrap()), None);
     }
 }

@@ -90,12 +90,11 @@ async fn run(arguments: &SimulatorArgs) -> Result<(), String> {
     let options = arguments
         .options()
         .map_err(|error| format!("read --options: {error}"))?;
-    let clock = SimulatorClock::new(
-        arguments
-            .start
-            .map_or_else(SystemTime::now, SystemTime::from),
-        arguments.speed,
-    );
+    let start = arguments
+        .start
+        .map_or_else(|| Ok(SystemTime::now()), SystemTime::try_from)
+        .map_err(|error| format!("read --start: {error}"))?;
+    let clock = SimulatorClock::new(start, arguments.speed);
     let occupied = |error: io::Error| {
         format!(
             "listen on {}: {error}; choose another address with --listen",

@@ -80,7 +80,8 @@ mod tests {
         let rules = Matcher::builder()
             .all("http://user:planted@10.0.0.9:3128")
             .no("localhost")
-            .build();
+            .build_strict()
+            .unwrap();
         let named = |url| proxy(url, &rules);
         assert_eq!(
             named("https://dynamodb.eu-west-1.amazonaws.com").as_deref(),

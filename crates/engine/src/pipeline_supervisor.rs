@@ -27,7 +27,7 @@ impl EnginePipeline {
             tokio::select! {
                 biased;
                 result = self.retry_sessions(repairs) => result,
-                never = self.track_silence() => match never {},
+                never = self.track_silence() => never,
             }
         };
         let result = of_pipeline(self.settings.id.as_str().into(), work).await;
@@ -106,7 +106,7 @@ impl EnginePipeline {
     }
 
     /// Reports for how long either side has not answered, and raises the lag, even if no session is running.
-    async fn track_silence(&self) -> std::convert::Infallible {
+    async fn track_silence(&self) -> ! {
         let gauges = pipeline_gauges::PipelineGauges::new(self.settings.id.as_str());
         loop {
             self.clock.sleep(self.settings.timing.periods.tick).await;

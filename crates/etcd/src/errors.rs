@@ -245,6 +245,8 @@ pub(crate) fn timed_out(attempt: &str, waited: Duration) -> Error {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     fn status(code: Code, text: &str) -> ClientError {
@@ -373,10 +375,10 @@ mod tests {
             );
         }
         let busy = status(Code::ResourceExhausted, "etcdserver: too many requests");
-        assert!(matches!(
+        assert_matches!(
             translate_error("do something", &busy).kind(),
             ErrorKind::Throttled(_)
-        ));
+        );
     }
 
     #[test]

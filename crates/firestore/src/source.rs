@@ -7,7 +7,6 @@
 //! - An **event** never changes. Its position is its update time, `/` and its id, so any process can resume after it.
 
 use std::collections::HashMap;
-use std::convert::Infallible;
 use std::sync::Arc;
 
 use driftless_core::background_stream::BackgroundChangeStream;
@@ -231,7 +230,7 @@ impl ChangeSetBatchSender {
         drop(self.out.send(Err(error)).await);
     }
 
-    async fn follow(&mut self, mut time: UnixMicros) -> Result<Infallible> {
+    async fn follow(&mut self, mut time: UnixMicros) -> Result<!> {
         loop {
             let end = self.series.reach(time + 1).await?;
             let mut batch = self.batch().await;

@@ -74,11 +74,8 @@ impl PartitionPosition {
             epoch: epoch.parse().ok()?,
             sequence: sequence.parse().ok()?,
         };
-        Some(Self {
-            serial,
-            offset: offset.parse().ok()?,
-        })
-        .filter(|_| serial.is_in_range())
+        let offset = offset.parse().ok()?;
+        serial.is_in_range().then_some(Self { serial, offset })
     }
 }
 

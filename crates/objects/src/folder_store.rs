@@ -253,7 +253,7 @@ impl FolderStore {
             .ok()
         };
         let is_active = [
-            recording.modified.map(Into::into),
+            recording.modified.and_then(|at| at.try_into().ok()),
             folder
                 .join(first)
                 .metadata()

@@ -27,7 +27,7 @@ use driftless_core::model::{
 };
 use driftless_core::sink::SinkWriter;
 use driftless_core::source::BoxedFuture;
-use rusqlite::types::{Null, ToSqlOutput};
+use rusqlite::types::Null;
 use rusqlite::{Connection, params};
 use tokio::sync::oneshot;
 
@@ -390,8 +390,6 @@ fn put(
         value,
         revision,
     } = *body;
-    let [modified, expires, value, revision] =
-        [modified, expires, value, revision].map(ToSqlOutput::Borrowed);
     connection
         .prepare_cached(
             "insert into kv (key, modified, expires, value, revision) values (?1, ?2, ?3, ?4, ?5) on conflict (key) do \

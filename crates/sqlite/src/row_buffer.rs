@@ -4,7 +4,7 @@
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{ChangeBatch, ChangeOp, UnixMicros};
 use rusqlite::ToSql;
-use rusqlite::types::{ToSqlOutput, ValueRef};
+use rusqlite::types::{Assign, ValueRef};
 
 use crate::errors::translate_error;
 use crate::row_body::SqliteRowBody;
@@ -120,7 +120,7 @@ impl RowBuffer {
 pub(crate) struct SqliteTextKey<'a>(pub &'a [u8]);
 
 impl ToSql for SqliteTextKey<'_> {
-    fn to_sql(&self) -> rusqlite::Result<ToSqlOutput<'_>> {
-        Ok(ToSqlOutput::Borrowed(ValueRef::Text(self.0)))
+    fn to_sql(&self, parameter: Assign) -> rusqlite::Result<()> {
+        ValueRef::Text(self.0).to_sql(parameter)
     }
 }

@@ -41,12 +41,7 @@ pub async fn auth_server_behind(host: &str, port: u16, cluster: &str) -> Option<
         Certificate::from_der(session.get_ref().1.peer_certificates()?.first()?).ok()?;
 
     let attribute = |wanted| {
-        let mut all = certificate
-            .tbs_certificate
-            .subject
-            .0
-            .iter()
-            .flat_map(|set| set.0.iter());
+        let mut all = certificate.tbs_certificate().subject().iter();
         std::str::from_utf8(all.find(|one| one.oid == wanted)?.value.value()).ok()
     };
     let id = attribute(CN)?.strip_suffix(cluster)?.strip_suffix('.')?;

@@ -255,7 +255,7 @@ impl DynamoService {
     /// The SDK's client for tables, without retries.
     pub fn tables(&self) -> aws_sdk_dynamodb::Client {
         let config = aws_sdk_dynamodb::Config::builder()
-            .behavior_version(BehaviorVersion::v2026_01_12())
+            .behavior_version(BehaviorVersion::v2026_12_14())
             .endpoint_url(self.url())
             .region(Region::new("us-east-1"))
             .credentials_provider(Credentials::new(
@@ -272,7 +272,7 @@ impl DynamoService {
     /// The SDK's client for streams, without retries.
     pub fn streams(&self) -> aws_sdk_dynamodbstreams::Client {
         let config = aws_sdk_dynamodbstreams::Config::builder()
-            .behavior_version(aws_sdk_dynamodbstreams::config::BehaviorVersion::v2026_01_12())
+            .behavior_version(aws_sdk_dynamodbstreams::config::BehaviorVersion::v2026_12_14())
             .endpoint_url(self.url())
             .region(aws_sdk_dynamodbstreams::config::Region::new("us-east-1"))
             .credentials_provider(aws_sdk_dynamodbstreams::config::Credentials::new(

@@ -1,16 +1,13 @@
 //! Where the tests find what was built for them.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 /// Cargo's target folder. `make servers` puts the servers into its `fixtures`.
 pub fn target() -> PathBuf {
-    // A test runs as `<target>/<profile>/deps/<name>`.
-    std::env::current_exe()
-        .unwrap()
-        .ancestors()
-        .nth(3)
-        .unwrap()
-        .to_owned()
+    // The rule of the scripts, which run in the workspace's root.
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2);
+    let folder = std::env::var_os("CARGO_TARGET_DIR").unwrap_or("target".into());
+    root.unwrap().join(folder)
 }
 
 /// A folder for the data and logs of servers.

@@ -13,6 +13,7 @@ use driftless_core::model::{UnixMicros, time};
 use driftless_engine::engine_status::{EngineStatus, PipelinePhase};
 use driftless_engine::status_reason::StatusReason;
 use jiff::Timestamp;
+use minijinja::value::Serde;
 use minijinja::{Environment, HtmlEscape, Value, context};
 
 use self::line_chart::chart;
@@ -116,8 +117,8 @@ fn headline(verdict: &ProtectionVerdict, now: Timestamp) -> Value {
         answer_class,
         outlook => verdict.outlook(now),
         risk => recovery.and(verdict.seconds_at_risk(now)).map_or_else(|| "Unknown".to_owned(), span),
-        reasons => verdict.reasons,
-        remedies => verdict.remedies(),
+        reasons => Serde(&verdict.reasons),
+        remedies => Serde(verdict.remedies()),
     }
 }
 
@@ -187,7 +188,7 @@ fn section(shown: &StatusPagePipeline<'_>, now: UnixMicros) -> Value {
 
     let events: Vec<Value> = history
         .events()
-        .map(|event| context! { at => time(event.at), what => event.what })
+        .map(|event| context! { at => time(event.at), what => &event.what })
         .collect();
     let safeguards = overview
         .filter(|_| is_active(status))
@@ -208,7 +209,19 @@ fn section(shown: &StatusPagePipeline<'_>, now: UnixMicros) -> Value {
         _ => sides.join(" → "),
     };
 
-    context! { name => status.name, safeguards, class, state, route, sites, window, copy, why, charts, events }
+    context! {
+        name => &*status.name,
+        state => Serde(state),
+        sites => Serde(sites),
+        window => Serde(window),
+        safeguards,
+        class,
+        route,
+        copy,
+        why,
+        charts,
+        events,
+    }
 }
 
 /// Formats seconds with a non-breaking space before the unit.

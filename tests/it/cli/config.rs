@@ -384,7 +384,7 @@ fn unknown_keys_and_wrong_types_name_line_and_key() {
             "state_dir: ${file:/nowhere}\n",
             "line 3: `state_dir` takes its value from the file /nowhere, which cannot be read: there is no such file",
         ),
-        ("a: 'x\n", "line 4: not valid YAML: "),
+        ("a: 'x\n", "line 3: not valid YAML: unclosed quote"),
         (
             "---\nsrc: {}\n",
             "line 4: a second YAML document begins; keep only one, and write several pipelines as a list under `pipelines`",

@@ -96,7 +96,7 @@ impl ReceivedRequests {
         let one_less = |left: usize| left.checked_sub(1);
         let is_refused = self
             .refusals
-            .fetch_update(Ordering::SeqCst, Ordering::SeqCst, one_less)
+            .try_update(Ordering::SeqCst, Ordering::SeqCst, one_less)
             .is_ok();
         match head.starts_with("POST") {
             _ if is_refused => {}

@@ -87,7 +87,7 @@ impl FixtureSite {
         self.set_variable("FAKETIME_DONT_FAKE_MONOTONIC", "1".into());
 
         let year: i16 = self.sh("date +%Y").parse().unwrap();
-        let today = jiff::Timestamp::now().to_zoned(jiff::tz::TimeZone::UTC);
+        let today = jiff::Timestamp::now().to_zoned_datetime(jiff::tz::TimeZone::UTC);
         assert!(
             year > today.year() + 8,
             "libfaketime is missing: run `make servers-long`"

@@ -178,11 +178,10 @@ fn dynamodb_keeps_to_the_least_memory() {
     one_pipeline_stays_within_the_least("dynamodb", &source, &replica);
 }
 
-/// With large pages, the allocator would round a block of 129 KiB up to 160.
+/// With `MI_ENABLE_LARGE_PAGES`, mimalloc keeps blocks of 84 to 512 KiB in pages of 4 MiB, and one block holds its page.
+/// Our batches and frames have such sizes, so the process would take up to three times what it uses (P7). It would also
+/// round a block of 129 KiB up to 160.
 #[test]
-#[allow(unsafe_code)] // A function of the allocator's interface that has no safe wrapper.
 fn the_allocator_is_built_without_large_pages() {
-    // SAFETY: the call only computes a number.
-    let given = unsafe { libmimalloc_sys::mi_good_size(129 << 10) };
-    assert!(given < 160 << 10, "see `env` in .cargo/config.toml");
+    assert!(mimalloc::good_size(129 << 10) < 160 << 10);
 }

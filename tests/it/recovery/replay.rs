@@ -158,9 +158,7 @@ fn a_replay_keeps_its_speed_and_continues_after_a_kill() {
                 .parse::<jiff::Timestamp>()
                 .unwrap()
         };
-        (time("last") - time("first"))
-            .total(jiff::Unit::Second)
-            .unwrap()
+        (time("last") - time("first")).as_secs_f64()
     };
     let fast = past
         .site

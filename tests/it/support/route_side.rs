@@ -117,10 +117,7 @@ impl RouteSide {
 
     /// Whether its changes have one order for all keys, so that transactions arrive whole.
     pub fn has_one_order(&self) -> bool {
-        if matches!(self, Self::Dynamo(..)) {
-            return false;
-        }
-        true
+        !matches!(self, Self::Dynamo(..))
     }
 
     /// The proxy through which driftless connects.

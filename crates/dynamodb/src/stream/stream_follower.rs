@@ -9,7 +9,6 @@
 mod shard_listing;
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -189,7 +188,7 @@ impl DynamoStreamFollower {
         }
     }
 
-    async fn follow(&mut self) -> Result<Infallible> {
+    async fn follow(&mut self) -> Result<!> {
         // The task may send a shard's end only after it has announced all of the shard's children. The shards in
         // `end_pending` may have more children. So they wait for a listing, like shards that were just read to their
         // end.

@@ -1,5 +1,7 @@
 //! Tests of a lane: when it sends a commit, what the commit contains, and what is staged.
 
+use std::assert_matches;
+
 use driftless_core::model::{ChangeBatch, ChangePositionScheme, RowChange};
 use driftless_testkit::memory;
 
@@ -240,7 +242,7 @@ fn lagging_stream_collects_hot_rows_for_half_a_second() {
     };
     for n in 1..=50 {
         let action = at(n, MS * 10 * n as u32);
-        assert!(matches!(action, LaneAction::Wait(_)), "{n}: {action:?}");
+        assert_matches!(action, LaneAction::Wait(_), "{n}");
     }
     let LaneAction::Commit(commit) = at(51, MS * 510) else {
         panic!("half a second has passed")
@@ -311,10 +313,7 @@ fn transaction_is_staged_only_if_its_end_is_late() {
     }));
     assert_eq!(keys(&sent(&mut lane, MS * 3).unwrap().changes), ["a", "b"]);
     lane.push(puts(3, 1, &["c"], NOW, false));
-    assert!(matches!(
-        lane.next(until, NOW).unwrap(),
-        LaneAction::Wait(_)
-    ));
+    assert_matches!(lane.next(until, NOW).unwrap(), LaneAction::Wait(_));
     let late = until + NEXT_CHANGE_WAIT;
     assert!(
         matches!(lane.next(late, NOW).unwrap(), LaneAction::Stage(_)),

@@ -4,7 +4,6 @@
 //! session waits. So a restart and a takeover hold in the same way as the process that has seen the damage.
 //! The brake stays armed after an acceptance, and only the owner of the lanes sets or ends a hold.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -190,7 +189,7 @@ async fn keep_capturing(
     hold: &BrakeHold,
     lanes: &[Checkpoint],
     pool: &BatchPool,
-) -> Result<Infallible> {
+) -> Result<!> {
     let from = Checkpoint::meet(lanes).tail();
     let mut gap_in = hold.gap_in;
     pipeline.status.update(|status| {
@@ -223,7 +222,7 @@ async fn count_changes(
     pipeline: &EnginePipeline,
     from: &Checkpoint,
     pool: &BatchPool,
-) -> Result<Infallible> {
+) -> Result<!> {
     let mut tail = pipeline.source.tail(from, pool).await?;
     let mut changes = 0;
     loop {

@@ -7,7 +7,6 @@
 //! the task is blocked, the watch's timeouts do not run.
 
 use std::collections::{BTreeSet, HashMap};
-use std::convert::Infallible;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -139,7 +138,7 @@ impl EtcdWatchFollower {
         drop(self.out.send(Err(error)).await);
     }
 
-    async fn follow(&mut self) -> Result<Infallible> {
+    async fn follow(&mut self) -> Result<!> {
         // Send the consumer a position at once, because the cluster may stay quiet forever.
         let start = self.base.clone();
         self.current_batch().await.resume_at(start);

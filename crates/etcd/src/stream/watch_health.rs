@@ -147,6 +147,8 @@ impl WatchHealth {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     const QUIET: Duration = Duration::from_secs(3);
@@ -166,7 +168,7 @@ mod tests {
             now += QUIET;
             assert_eq!(health.next_action(now), WatchAction::Ask);
             health.asked(now);
-            assert!(matches!(health.next_action(now), WatchAction::Wait(_)));
+            assert_matches!(health.next_action(now), WatchAction::Wait(_));
             now = after(now, 5);
             health.on_answer(now, 5);
         }
@@ -237,19 +239,19 @@ mod tests {
             health.next_action(begin + PROGRESS_TIMEOUT),
             WatchAction::GiveUp(_)
         ));
-        assert!(matches!(
+        assert_matches!(
             health.next_action(after(begin, 9_000) + PROGRESS_TIMEOUT),
             WatchAction::GiveUp(_)
-        ));
+        );
         health.on_answer(after(begin, 10_000), 9);
         assert!(!health.is_behind());
         // An answer alone does not excuse a watch that stays behind.
         health.raise_target(after(begin, 10_000), 10);
         health.on_answer(after(begin, 19_000), 9);
-        assert!(matches!(
+        assert_matches!(
             health.next_action(after(begin, 20_000)),
             WatchAction::GiveUp(_)
-        ));
+        );
     }
 
     #[test]
@@ -258,10 +260,10 @@ mod tests {
         let mut health = WatchHealth::new(begin, 5, true, false, &TimingSettings::default());
         health.raise_target(begin, 9);
         health.on_answer(after(begin, 9_000), 5);
-        assert!(matches!(
+        assert_matches!(
             health.next_action(begin + PROGRESS_TIMEOUT),
             WatchAction::Wait(_)
-        ));
+        );
     }
 
     #[test]

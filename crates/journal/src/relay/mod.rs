@@ -47,7 +47,6 @@ mod source_capture;
 #[cfg(test)]
 mod tests;
 
-use std::convert::Infallible;
 use std::sync::{Arc, OnceLock};
 
 use crossbeam_channel::{Receiver, Sender};
@@ -197,7 +196,7 @@ impl JournalRelay {
     ///
     /// # Errors
     /// Why the capture has failed. The call returns only with an error.
-    pub async fn capture(self: &Arc<Self>) -> Result<Infallible> {
+    pub async fn capture(self: &Arc<Self>) -> Result<!> {
         let hub = self.ensure(CaptureRequester::Journal).await?;
         hub.wait(|_| None).await
     }

@@ -90,6 +90,8 @@ impl RecentBatchRing {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     fn is_there(ring: &RecentBatchRing, number: u64) -> bool {
@@ -103,14 +105,14 @@ mod tests {
             assert_eq!(ring.push(Arc::new(ChangeBatch::unpooled())), number);
         }
         assert!((1..=5).all(|number| is_there(&ring, number)));
-        assert!(matches!(ring.get(6), BatchRingLookupResult::Coming));
+        assert_matches!(ring.get(6), BatchRingLookupResult::Coming);
         ring.settle(2);
         assert!((1..=5).all(|number| is_there(&ring, number)));
         ring.settle(4);
-        assert!(matches!(ring.get(2), BatchRingLookupResult::Gone));
+        assert_matches!(ring.get(2), BatchRingLookupResult::Gone);
         assert!((3..=5).all(|number| is_there(&ring, number)));
         ring.settle(5);
-        assert!(matches!(ring.get(3), BatchRingLookupResult::Gone));
+        assert_matches!(ring.get(3), BatchRingLookupResult::Gone);
         assert_eq!((ring.last(), ring.durable()), (5, 5));
         assert_eq!(ring.push(Arc::new(ChangeBatch::unpooled())), 6);
         assert!(is_there(&ring, 6));

@@ -417,16 +417,16 @@ impl ModelState {
             }
         }
         self.timelines_begun += u8::from(plan.begins_timeline);
-        self.machines[machine].process = Some(RunningCommand {
-            command: request.0,
-            plan,
-            next: 0,
-            seen: BySite::from_fn(|site| self.sites[site].record),
-            shown: self.sites.dst.pending_hold(),
-            claim: None,
-        })
-        .filter(|_| !plan.actions.is_empty())
-        .map(RunningCommand::forgetful);
+        self.machines[machine].process = (!plan.actions.is_empty())
+            .then(|| RunningCommand {
+                command: request.0,
+                plan,
+                next: 0,
+                seen: BySite::from_fn(|site| self.sites[site].record),
+                shown: self.sites.dst.pending_hold(),
+                claim: None,
+            })
+            .map(RunningCommand::forgetful);
         Ok(true)
     }
 

@@ -17,7 +17,7 @@ const RSA_PSS: &str = "1.2.840.113549.1.1.10";
 /// be read.
 pub(crate) fn tls_server_end_point(certificate: &[u8]) -> Option<Vec<u8>> {
     let parsed = Certificate::from_der(certificate).ok()?;
-    let algorithm = &parsed.signature_algorithm;
+    let algorithm = parsed.signature_algorithm();
     let oid = algorithm.oid.to_string();
     let hash = if oid == RSA_PSS {
         pss_hash(algorithm.parameters.as_ref()?)?
@@ -54,7 +54,7 @@ fn pss_hash(parameters: &Any) -> Option<String> {
         return Some(sha1);
     }
     let hash =
-        ContextSpecific::<AlgorithmIdentifierOwned>::decode_explicit(&mut reader, TagNumber::N0)
+        ContextSpecific::<AlgorithmIdentifierOwned>::decode_explicit(&mut reader, TagNumber(0))
             .ok()?;
     Some(hash.map_or(sha1, |hash| hash.value.oid.to_string()))
 }

@@ -4,7 +4,6 @@
 //! wait behind it. Invariants: the statement gives up after a second, and driftless retries it after a pause. The log
 //! of a long wait names the session that holds the lock, or says that the server does not answer.
 
-use std::convert::Infallible;
 use std::time::{Duration, Instant};
 
 use driftless_core::error::{Error, Result};
@@ -183,7 +182,7 @@ pub(crate) async fn watched<T>(
     let done = tokio::select! {
         biased;
         done = work => done,
-        never = poll_blockers(destination, what, &mut holder) => match never {},
+        never = poll_blockers(destination, what, &mut holder) => never,
     };
     match (done, holder) {
         (Err(error), Some(holder)) if is_locked(&error) => Err(error.with(holder)),
@@ -195,7 +194,7 @@ async fn poll_blockers(
     destination: &DestinationDatabase,
     what: &'static str,
     holder: &mut Option<String>,
-) -> Infallible {
+) -> ! {
     let begun = Instant::now();
     let mut waits = None;
     tokio::time::sleep(FIRST_CHECK).await;

@@ -233,11 +233,8 @@ async fn run(shared: Arc<SlotMonitorState>) {
         retention: WalRetentionLevel::Fine,
         confirmed: None,
     };
-    for round in 0_u32.. {
-        match shared
-            .check(&mut held, &mut before, round % ROUNDS_PER_TABLE_CHECK == 0)
-            .await
-        {
+    for round in (0..ROUNDS_PER_TABLE_CHECK).cycle() {
+        match shared.check(&mut held, &mut before, round == 0).await {
             Ok(()) => failing = false,
             Err(error) => {
                 // Close the session, so that the next check opens a new one. Keep a session that has already ended:

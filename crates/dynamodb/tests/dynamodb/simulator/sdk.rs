@@ -1,5 +1,6 @@
 //! The AWS SDK for Rust against the simulator: responses and errors must arrive as the SDK's own types.
 
+use std::assert_matches;
 use std::collections::{BTreeMap, BTreeSet};
 
 use aws_sdk_dynamodb::primitives::Blob;
@@ -372,10 +373,10 @@ async fn a_request_token_makes_the_retry_of_a_lost_response_idempotent() {
             .transact_items(part.clone())
             .send()
     };
-    assert!(matches!(
+    assert_matches!(
         send().await.unwrap_err(),
         aws_sdk_dynamodb::error::SdkError::DispatchFailure(_)
-    ));
+    );
     send().await.unwrap();
     let world = service.simulate("world", &json!({ "records": true }));
     assert_eq!(world["streams"][0]["written"], 1);

@@ -1,6 +1,5 @@
 //! Runs `pg_dump` and `pg_restore`.
 
-use std::convert::Infallible;
 use std::process::Stdio;
 use std::time::Duration;
 
@@ -83,7 +82,7 @@ pub(super) async fn require_version(major: i32) -> Result<()> {
 
 /// Cancels the `pg_dump` named `application` if it waits for a lock while another session waits for it. Otherwise the
 /// server might end that deadlock by aborting the other transaction. [`LOCK_TIMEOUT`] covers tables, but not views.
-async fn give_way(client: &Client, application: &str) -> Infallible {
+async fn give_way(client: &Client, application: &str) -> ! {
     /// LIMIT: the pause between two checks, far below the usual `deadlock_timeout` of one second.
     const PAUSE: Duration = Duration::from_millis(100);
     const SQL: &str = "select pg_catalog.pg_cancel_backend(a.pid) from pg_catalog.pg_stat_activity a \
@@ -130,7 +129,7 @@ impl PgDumpArchive {
         );
         tokio::select! {
             dumped = driftless_core::telemetry::wait_registry::waiting("pg_dump to read a schema", dumped) => dumped?,
-            never = give_way(client, &application) => match never {},
+            never = give_way(client, &application) => never,
         };
         let mut archive = Self {
             file,
