@@ -86,6 +86,9 @@ pub struct CredentialCache {
 #[derive(Debug)]
 struct CachedCredentials {
     credentials: Credentials,
+    /// `None` also if they arrived expired. While EC2 cannot renew a machine's credentials, it hands out the old ones,
+    /// and the services go on accepting them ("static stability").
+    expiry: Option<SystemTime>,
     /// When the provider was last asked.
     asked: Instant,
     is_refused: bool,
@@ -94,7 +97,7 @@ struct CachedCredentials {
 impl CachedCredentials {
     fn is_due(&self) -> bool {
         let age = self.asked.elapsed();
-        let is_old = match self.credentials.expiry() {
+        let is_old = match self.expiry {
             Some(expiry) => expiry < SystemTime::now() + REFRESH_MARGIN,
             None => age > LONGEST_USE,
         };
@@ -125,16 +128,13 @@ impl CredentialCache {
     pub async fn get(&self) -> provider::Result {
         let mut old = None;
         if let Some(cached) = &mut *self.cached.lock()
-            && cached
-                .credentials
-                .expiry()
-                .is_none_or(|at| at > SystemTime::now())
+            && cached.expiry.is_none_or(|at| at > SystemTime::now())
         {
             if !cached.is_due() {
                 return Ok(cached.credentials.clone());
             }
             cached.asked = Instant::now();
-            old = Some(cached.credentials.clone()).filter(|_| !cached.is_refused);
+            old = (!cached.is_refused).then(|| cached.credentials.clone());
         }
 
         let loaded = tokio::time::timeout(TIMEOUT, self.provider.provide_credentials()).await;
@@ -142,6 +142,7 @@ impl CredentialCache {
             Ok(credentials) => {
                 *self.cached.lock() = Some(CachedCredentials {
                     credentials: credentials.clone(),
+                    expiry: credentials.expiry().filter(|at| *at > SystemTime::now()),
                     asked: Instant::now(),
                     is_refused: false,
                 });
@@ -158,5 +159,40 @@ impl ProvideCredentials for CredentialCache {
         Self: 'a,
     {
         future::ProvideCredentials::new(self.get())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+    use std::sync::atomic::{AtomicU32, Ordering};
+
+    use aws_credential_types::credential_fn::provide_credentials_fn;
+
+    use super::*;
+
+    /// The machine's metadata service allows few requests, and a pipeline makes thousands a second.
+    #[tokio::test]
+    async fn credentials_that_arrive_expired_are_not_fetched_for_each_request() {
+        let fetches = Arc::new(AtomicU32::new(0));
+        let counted = Arc::clone(&fetches);
+        let provider = provide_credentials_fn(move || {
+            counted.fetch_add(1, Ordering::Relaxed);
+            let expiry = SystemTime::now() - Duration::from_secs(3600);
+            std::future::ready(Ok(Credentials::new(
+                "id",
+                "secret",
+                None,
+                Some(expiry),
+                "test",
+            )))
+        });
+        let cache = CredentialCache::new(SharedCredentialsProvider::new(provider));
+
+        for _ in 0..10 {
+            assert_eq!(cache.get().await.unwrap().access_key_id(), "id");
+        }
+
+        assert_eq!(fetches.load(Ordering::Relaxed), 1);
     }
 }
