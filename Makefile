@@ -12,6 +12,8 @@ SHELL := /bin/bash
 export PATH := $(PATH):$(HOME)/.cargo/bin
 
 CARGO ?= cargo
+TARGET_DIR := $(or $(CARGO_TARGET_DIR),target)
+SELENIUM_PYTHON := $(TARGET_DIR)/fixtures/selenium/bin/python
 # The demo needs one backend, which builds in half of the time. With log files, its program can also `init`.
 DEMO := --locked --package driftless --no-default-features --features sqlite,files
 # How many seeds `make sim` runs.
@@ -37,7 +39,7 @@ test-long: ## the gate's tests and the slow ones, optimised; the documents; moto
 	@scripts/test.sh long
 	@tests/pages/run.sh
 	@tests/aws/run.sh
-	@scripts/needs.sh browser && tests/browser/page.py
+	@scripts/needs.sh browser && $(SELENIUM_PYTHON) tests/browser/page.py
 	@scripts/lint.sh features
 
 servers: ## installs what the gate needs (root or sudo, for apt); does nothing if nothing is missing
@@ -72,7 +74,7 @@ fixtures: servers-long ## writes what this version stores into tests/fixtures, f
 images: ## makes the README's screenshot and recording
 	@scripts/needs.sh build browser
 	$(CARGO) build $(DEMO)
-	DRIFTLESS=$(or $(CARGO_TARGET_DIR),target)/debug/driftless scripts/images.py
+	DRIFTLESS=$(TARGET_DIR)/debug/driftless $(SELENIUM_PYTHON) scripts/images.py
 
 book: ## the documents as a site, in target/book (needs mdbook)
 	@scripts/book.py

@@ -12,6 +12,6 @@ if [ "$1" = find ]; then
   [ -f "$jar" ]
 elif [ -f "$jar" ] && [ ! -e "$folder/emulator.jar" ]; then
   python3 -m venv --clear "$folder"
-  "$folder/bin/pip" install --quiet --disable-pip-version-check --no-compile --only-binary :all: google-cloud-firestore==2.21.0
+  "$folder/bin/pip" install --quiet --disable-pip-version-check --no-compile --only-binary :all: google-cloud-firestore==2.34.3
   ln -s "$(realpath "$jar")" "$folder/emulator.jar"
 fi

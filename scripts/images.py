@@ -1,10 +1,10 @@
-#!/usr/bin/env python3
 """Makes the pictures of the README in docs/images, with the program that DRIFTLESS names."""
 
 import html
 import os
 import shutil
 import subprocess
+import sys
 import textwrap
 import time
 from pathlib import Path
@@ -20,7 +20,7 @@ def save(name, width, height, style, parts):
 
 
 def page():
-    story = [ROOT / "tests/browser/page.py", "-k", "story"]
+    story = [sys.executable, ROOT / "tests/browser/page.py", "-k", "story"]
     subprocess.run(story, env=dict(os.environ, SAMPLES="58"), check=True)
     shutil.copy(TARGET / "screenshots/protected-960-light.png", IMAGES / "page.png")
 

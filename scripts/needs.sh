@@ -32,16 +32,22 @@ need_venv() { python3 -c 'import ensurepip' 2>/dev/null || missing+=(python3 pyt
 
 fixtures=${CARGO_TARGET_DIR:-target}/fixtures
 
-# Installs the Python package $3 into the fixture $1, unless that has the program $2.
+# Succeeds if the fixture $1 was completely installed from the packages that follow, in those versions.
+is_installed() { grep -qsxF "${*:2}" "$fixtures/$1/installed"; }
+
+# Makes the fixture $1 a virtual environment with the Python packages that follow.
 python_fixture() {
-  [ ! -x "$fixtures/$1/bin/$2" ] || return 0
+  ! is_installed "$@" || return 0
   python3 -m venv --clear "$fixtures/$1"
-  "$fixtures/$1/bin/pip" install --quiet --disable-pip-version-check "$3"
+  "$fixtures/$1/bin/pip" install --quiet --disable-pip-version-check "${@:2}"
+  echo "${*:2}" >"$fixtures/$1/installed"
 }
 
 # Installs the npm package $2 into the fixture $1.
 node_fixture() {
-  [ -d "$fixtures/$1/node_modules" ] || npm install --prefix "$fixtures/$1" --no-audit --no-fund --ignore-scripts "$2"
+  ! is_installed "$@" || return 0
+  npm install --prefix "$fixtures/$1" --no-audit --no-fund --ignore-scripts "$2"
+  echo "$2" >"$fixtures/$1/installed"
 }
 
 for part in "$@"; do
@@ -71,11 +77,7 @@ for part in "$@"; do
       need etcd etcd-server
       need etcdctl etcd-client
       need openssl openssl
-      # An independent client of DynamoDB.
-      if ! python3 -c 'import boto3' 2>/dev/null && ! /usr/bin/python3 -c 'import boto3' 2>/dev/null; then
-        missing+=(python3 python3-boto3)
-      fi
-      if scripts/firestore.sh find; then need_venv; fi
+      need_venv
       # Kafka and Amazon's emulator of DynamoDB are Java programs. kcat is an independent client of Kafka.
       need java default-jre-headless
       need mvn maven
@@ -97,7 +99,6 @@ for part in "$@"; do
       need xz xz-utils
       need faketime faketime
       need ip iproute2
-      need_venv
       ;;
     aws)
       need npm nodejs npm
@@ -108,7 +109,7 @@ for part in "$@"; do
     fuzz) need c++ g++ ;;
     browser)
       need chromedriver chromium chromium-driver
-      /usr/bin/python3 -c 'import selenium' 2>/dev/null || missing+=(python3-selenium)
+      need_venv
       need curl curl
       ;;
     peers) need pgcopydb pgcopydb ;;
@@ -154,7 +155,13 @@ if [[ " $* " == *" servers "* ]]; then
   scripts/needs.sh wal2json
   scripts/go_server.sh s3 github.com/versity/versitygw github.com/versity/versitygw/cmd/versitygw
   scripts/jars.sh kafka kafka
+  # An independent client of DynamoDB and S3. The tests of tests/teleport run in the same environment, and read YAML.
+  python_fixture boto3 boto3==1.45.14 PyYAML==6.0.5
   scripts/firestore.sh install
+fi
+
+if [[ " $* " == *" browser "* ]]; then
+  python_fixture selenium selenium==4.51.0
 fi
 
 if [[ " $* " == *" long "* ]]; then
@@ -162,19 +169,19 @@ if [[ " $* " == *" long "* ]]; then
   scripts/go_server.sh etcdutl go.etcd.io/etcd/etcdutl/v3 go.etcd.io/etcd/etcdutl/v3
   # Debian 12's PostgreSQL cannot copy slots to a standby.
   scripts/jars.sh postgresql postgresql
-  python_fixture patroni patroni 'patroni[etcd3,psycopg2-binary]==4.1.6'
+  python_fixture patroni 'patroni[etcd3,psycopg2-binary]==4.1.6'
   # Amazon's licence allows the use of DynamoDB Local, but not its redistribution. DYNAMODB_LOCAL=off does without it.
   [ "${DYNAMODB_LOCAL:-}" = off ] || scripts/jars.sh dynamodb dynamodb-local
 fi
 
 if [[ " $* " == *" azure "* ]]; then
   # Microsoft's emulator of Azure Blob Storage.
-  node_fixture azurite azurite@3.37.0
+  node_fixture azurite azurite@3.38.0
 fi
 
 if [[ " $* " == *" aws "* ]]; then
   # An emulator of AWS, and an evaluator of IAM policies.
-  python_fixture moto moto_server 'moto[server]==5.2.7'
+  python_fixture moto 'moto[server]==5.2.7'
   node_fixture iam-simulate @cloud-copilot/iam-simulate@0.1.173
 fi
 

@@ -1,4 +1,3 @@
-#!/usr/bin/python3
 """The status page in Chromium, and `status` at 80 columns. Takes the program from DRIFTLESS, and saves screenshots in target/screenshots."""
 
 import base64

@@ -4,9 +4,9 @@
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 
+scripts/needs.sh servers
 [ -n "${DRIFTLESS:-}" ] || "${CARGO:-cargo}" test --quiet --locked --workspace --profile long --no-run
 built=${CARGO_TARGET_DIR:-target}/long
 export DRIFTLESS=${DRIFTLESS:-$built/driftless} DYNAMODB_SIMULATOR=${DYNAMODB_SIMULATOR:-$built/dynamodb-simulator}
-python=python3
-python3 -c 'import boto3' 2>/dev/null || python=/usr/bin/python3
+python=$(realpath "${CARGO_TARGET_DIR:-target}")/fixtures/boto3/bin/python
 PATH=$PATH:/usr/sbin PYTHONPATH=tests/teleport exec "$python" -B tests/pages/pages.py --verbose "$@"

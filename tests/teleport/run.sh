@@ -4,8 +4,8 @@
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 
+scripts/needs.sh servers
 [ -n "${DRIFTLESS:-}" ] || cargo build --locked --release --package driftless
 [ -n "${DYNAMODB_SIMULATOR:-}" ] || cargo build --locked --release --package dynamodb-simulator
-python=python3
-python3 -c 'import boto3' 2>/dev/null || python=/usr/bin/python3
+python=$(realpath "${CARGO_TARGET_DIR:-target}")/fixtures/boto3/bin/python
 PATH=$PATH:/usr/sbin exec "$python" -B tests/teleport "$@"

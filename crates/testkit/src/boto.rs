@@ -129,7 +129,7 @@ impl BotoClient {
             .unwrap();
         let mut line = String::new();
         caller.from.read_line(&mut line).unwrap();
-        let mut answer: Value = serde_json::from_str(&line).expect("boto3 (python3-boto3) answers");
+        let mut answer: Value = serde_json::from_str(&line).expect("boto3 answers");
         IDLE.lock()
             .unwrap_or_else(PoisonError::into_inner)
             .push(caller);

@@ -160,19 +160,12 @@ pub fn local() -> DynamoService {
     service
 }
 
-/// A Python interpreter that has boto3.
+/// The Python interpreter that has boto3.
 pub fn python() -> &'static str {
-    static PYTHON: LazyLock<&str> = LazyLock::new(|| {
-        let has = |python: &&str| {
-            Command::new(python)
-                .args(["-c", "import boto3"])
-                .output()
-                .is_ok_and(|done| done.status.success())
-        };
-        ["python3", "/usr/bin/python3"]
-            .into_iter()
-            .find(has)
-            .expect("no Python has boto3: run `make servers`")
+    static PYTHON: LazyLock<String> = LazyLock::new(|| {
+        let python = crate::paths::target().join("fixtures/boto3/bin/python");
+        assert!(python.exists(), "boto3 is missing: run `make servers`");
+        python.display().to_string()
     });
     &PYTHON
 }
