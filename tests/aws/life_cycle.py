@@ -42,7 +42,8 @@ class Standby(OnMoto):
         self.command("check").output()
         run = self.follow()
         self.work(run, FIRST, size=20 << 20)
-        for line in ["check", "verify", "backup", "backup verify", "history", "promote --dry-run --source-lost"]:
+        # For some seconds after `backup`, nothing proves that the replica is as new, and `--source-lost` rightly refuses.
+        for line in ["check", "verify", "promote --dry-run --source-lost", "backup", "backup verify", "history"]:
             self.command(line).output()
         self.assertFalse(self.command("gate", **self.pod("teleport")).succeeds())
 
