@@ -134,7 +134,8 @@ class Sandbox(unittest.TestCase):
         zones = [f"*.{service}{region}.amazonaws.com" for region in REGIONS for service in ("", "s3.", "dynamodb.")]
         names = ",".join(f"DNS:{name}" for name in ["localhost", CLUSTER, *zones])
         new = "openssl req -x509 -nodes -days 2 -newkey ec -pkeyopt ec_paramgen_curve:P-256".split()
-        self.call(*new, "-subj", "/CN=authority", "-keyout", "ca.key", "-out", self.ca)
+        # Python verifies by RFC 5280, which requires this extension of an authority.
+        self.call(*new, "-subj", "/CN=authority", "-keyout", "ca.key", "-out", self.ca, "-addext", "keyUsage=critical,keyCertSign")
         self.call(*new, "-subj", "/CN=server", "-keyout", self.key, "-out", self.certificate, "-CA", self.ca,
                   "-CAkey", "ca.key", "-addext", f"subjectAltName={names}", "-addext", "basicConstraints=CA:false")
 
