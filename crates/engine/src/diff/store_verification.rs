@@ -27,7 +27,7 @@ use driftless_core::source::BoxedFuture;
 use driftless_core::telemetry::wait_registry::WaitGuard;
 use foldhash::fast::FixedState;
 use futures_util::future::try_join_all;
-use tokio::sync::mpsc;
+use tokio::sync::{Semaphore, mpsc};
 
 use crate::clock::Clock;
 use crate::diff::key_lookup::KeyLookup;
@@ -51,6 +51,9 @@ const PAGE_SHARE: usize = 64;
 
 /// LIMIT: a cluster's keys are split into this many parts, which are compared in parallel. That shortens a failover.
 const PARTS: usize = 4;
+/// LIMIT: bytes of a pipeline's memory for each part that is compared at a time. Beside its pages, each of the two scans
+/// has a connection, and on SQLite a thread. Four parts took 13 MiB there (P7).
+const PART_MEMORY: usize = 6 << 20;
 
 /// LIMIT: bytes of a key that separates two parts. Every store accepts a printable key of this length as a bound.
 const BOUND_BYTES: usize = 256;
@@ -63,7 +66,7 @@ pub struct ComparedStores {
     pub mode: ReplicationMode,
     /// Whether each side is one table in the order of its keys, so that parts of it can be compared in parallel.
     pub is_key_value: bool,
-    /// The pipeline's memory in bytes, which limits the size of a page.
+    /// The pipeline's memory in bytes, which limits the size of a page, and the parts that are compared at a time.
     pub memory: usize,
     /// Asks for the source's head.
     pub head: Box<dyn Fn() -> BoxedFuture<'static, Checkpoint> + Send + Sync>,
@@ -177,13 +180,12 @@ pub async fn verify(sides: &ComparedStores, show: usize) -> Result<ComparisonRes
         let of_sink = of_sink.map(|index| sink_ranges.remove(index));
         let parts = parts(sides, range, of_sink).await?;
         let live = verdict.live;
-        match try_join_all(
-            parts
-                .iter()
-                .map(|part| compare_part(sides, &range.table, part, show, live)),
-        )
-        .await
-        {
+        let turns = Semaphore::new((sides.memory / PART_MEMORY).clamp(1, PARTS));
+        let in_turn = parts.iter().map(|part| async {
+            let _turn = turns.acquire().await;
+            compare_part(sides, &range.table, part, show, live).await
+        });
+        match try_join_all(in_turn).await {
             Err(error) if error.kind() == ErrorKind::Refused => {
                 refused.push((&range.table.name, error))
             }
