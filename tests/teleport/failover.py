@@ -1,5 +1,6 @@
 """A cluster loses its region, fails over and fails back. The operator edits no file, and every command is counted."""
 
+import contextlib
 import json
 import os
 import re
@@ -355,7 +356,7 @@ class Brake(OnDisk):
                 self.runs[0].end()
             for phase in phases:
                 self.home.tctl("auth", "rotate", "--manual", "--type=user", f"--phase={phase}")
-        with sqlite3.connect(self.folder / "data/backend/sqlite.db", timeout=60) as backend:
+        with contextlib.closing(sqlite3.connect(self.folder / "data/backend/sqlite.db", timeout=60)) as backend, backend:
             backend.execute("delete from events")
         self.replicate()
         self.wait_for_replica()
@@ -367,7 +368,7 @@ class Brake(OnDisk):
         self.home.create({"kind": "node", "version": "v2", "metadata": {"name": "short-0", "expires": expires},
                           "spec": {"addr": "127.0.0.1:1", "hostname": "short-0"}})
         # `tctl` would take minutes for the others. The auth server itself removes them all.
-        with sqlite3.connect(self.folder / "data/backend/sqlite.db", timeout=60) as backend:
+        with contextlib.closing(sqlite3.connect(self.folder / "data/backend/sqlite.db", timeout=60)) as backend, backend:
             backend.executemany("insert into kv (key, modified, expires, value) "
                                 "select key || ?, modified, expires, value "
                                 "from kv where key = '/nodes/default/short-0'", ([n] for n in range(9_999)))
@@ -381,7 +382,7 @@ class Brake(OnDisk):
 
     def in_replica(self, pattern):
         [file] = (self.folder / "replica").rglob("sqlite.db")
-        with sqlite3.connect(file, timeout=60) as replica:
+        with contextlib.closing(sqlite3.connect(file, timeout=60)) as replica, replica:
             return replica.execute("select count(*) from kv where key like ?", [pattern]).fetchone()[0]
 
     def lose_region(self):
