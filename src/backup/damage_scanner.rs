@@ -483,7 +483,7 @@ impl JournalDamageScanner {
         let mut judged = ChangeBatch::unpooled();
         judged.copy_from(batch);
         let Some(BrakeTrip {
-            hold: trip,
+            hold,
             damage_began_at,
         }) = self.brake.judge(&mut judged, latest)
         else {
@@ -492,16 +492,16 @@ impl JournalDamageScanner {
 
         // The brake has stopped at the first damage.
         let mut all = HeldDamageBacklog {
-            damages: trip.named().cloned().collect(),
+            damages: hold.named().cloned().collect(),
             ..HeldDamageBacklog::default()
         };
         self.brake.survey(batch, &Position::Start, &mut all);
 
         let trips = &mut self.verdict.trips;
         let begun = trips
-            .pop_if(|last| last.before == trip.before && last.damage.is_same_kind(&trip.damage));
+            .pop_if(|last| last.before == hold.before && last.damage.is_same_kind(&hold.damage));
         if begun.is_none()
-            && let Some(before) = trip.before
+            && let Some(before) = hold.before
             && let Some(began) = commit_time(damage_began_at)
         {
             self.verdict.backlogs.push(before..began);
@@ -512,13 +512,13 @@ impl JournalDamageScanner {
                 .flat_map(BrakeHold::named)
                 .any(|known| known.is_same_kind(damage))
             {
-                self.verdict.onsets.push((trip.since, damage.clone()));
+                self.verdict.onsets.push((hold.since, damage.clone()));
             }
         }
         trips.extend(
             begun
                 .into_iter()
-                .chain(dated(all.damages, trip.before, trip.since))
+                .chain(dated(all.damages, hold.before, hold.since))
                 .reduce(merged),
         );
     }
