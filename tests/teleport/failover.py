@@ -1,11 +1,9 @@
 """A cluster loses its region, fails over and fails back. The operator edits no file, and every command is counted."""
 
-import contextlib
 import json
 import os
 import re
 import signal
-import sqlite3
 import threading
 import time
 import urllib.request
@@ -13,7 +11,7 @@ import urllib.request
 import aws
 import cluster
 from cluster import Machine, lock, role, tsh, user
-from sandbox import CLUSTER, REGIONS, ROOT, Sandbox, driftless, figure, fixture, given, listens, shell, until
+from sandbox import CLUSTER, REGIONS, ROOT, Sandbox, driftless, figure, fixture, given, listens, shell, sqlite_transaction, until
 
 MAX_COMMANDS = 3
 # Seconds in which no auth server serves, from the operator's decision on.
@@ -356,7 +354,7 @@ class Brake(OnDisk):
                 self.runs[0].end()
             for phase in phases:
                 self.home.tctl("auth", "rotate", "--manual", "--type=user", f"--phase={phase}")
-        with contextlib.closing(sqlite3.connect(self.folder / "data/backend/sqlite.db", timeout=60)) as backend, backend:
+        with sqlite_transaction(self.folder / "data/backend/sqlite.db") as backend:
             backend.execute("delete from events")
         self.replicate()
         self.wait_for_replica()
@@ -368,7 +366,7 @@ class Brake(OnDisk):
         self.home.create({"kind": "node", "version": "v2", "metadata": {"name": "short-0", "expires": expires},
                           "spec": {"addr": "127.0.0.1:1", "hostname": "short-0"}})
         # `tctl` would take minutes for the others. The auth server itself removes them all.
-        with contextlib.closing(sqlite3.connect(self.folder / "data/backend/sqlite.db", timeout=60)) as backend, backend:
+        with sqlite_transaction(self.folder / "data/backend/sqlite.db") as backend:
             backend.executemany("insert into kv (key, modified, expires, value) "
                                 "select key || ?, modified, expires, value "
                                 "from kv where key = '/nodes/default/short-0'", ([n] for n in range(9_999)))
@@ -382,7 +380,7 @@ class Brake(OnDisk):
 
     def in_replica(self, pattern):
         [file] = (self.folder / "replica").rglob("sqlite.db")
-        with contextlib.closing(sqlite3.connect(file, timeout=60)) as replica, replica:
+        with sqlite_transaction(file) as replica:
             return replica.execute("select count(*) from kv where key like ?", [pattern]).fetchone()[0]
 
     def lose_region(self):

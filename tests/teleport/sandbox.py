@@ -7,6 +7,7 @@ import shlex
 import shutil
 import signal
 import socket
+import sqlite3
 import subprocess
 import sys
 import tempfile
@@ -63,6 +64,13 @@ def until(what, condition, *needed):
         assert not ended, f"while waiting until {what}: {ended[0]}"
         assert time.monotonic() < deadline, "\n".join([f"waited in vain until {what}", *map(str, needed)])
         time.sleep(0.2)
+
+
+@contextlib.contextmanager
+def sqlite_transaction(file):
+    """Opens a database that another process writes. Commits and closes it at the end."""
+    with contextlib.closing(sqlite3.connect(file, timeout=60)) as database, database:
+        yield database
 
 
 def listens(port):

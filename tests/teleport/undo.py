@@ -1,18 +1,16 @@
 """What was deleted by mistake comes back into a running cluster, with the commands of docs/how-to/history.md."""
 
 import base64
-import contextlib
 import hmac
 import json
 import re
-import sqlite3
 import time
 import urllib.error
 import urllib.request
 
 import cluster
 from cluster import Machine, lock, role, user
-from sandbox import CLUSTER, Sandbox, driftless, figure, shell, until
+from sandbox import CLUSTER, Sandbox, driftless, figure, shell, sqlite_transaction, until
 
 TOKEN = {"kind": "token", "version": "v2", "metadata": {"name": "planted-join", "expires": "2096-01-01T00:00:00Z"},
          "spec": {"roles": ["Node"]}}
@@ -81,7 +79,7 @@ class Undo(Sandbox):
         """Accepts an invitation as a browser would. Returns the secret of its QR code."""
         token = re.search(r"invite/(\w+)", self.home.tctl("users", "add", name, f"--roles={roles}"))[1]
         self.assertEqual(self.web("GET", f"users/password/token/{token}"), 200)
-        with contextlib.closing(sqlite3.connect(self.folder / "data/backend/sqlite.db", timeout=60)) as backend, backend:
+        with sqlite_transaction(self.folder / "data/backend/sqlite.db") as backend:
             [value] = backend.execute("select value from kv where key = ?", [f"/usertoken/{token}/secrets"]).fetchone()
         secret = re.search(rb'"opt_key":"(\w+)"', value)[1]
         answer = self.web("PUT", "users/password/token", token=token, second_factor_token=one_time_code(secret),
