@@ -33,7 +33,7 @@ need_venv() { python3 -c 'import ensurepip' 2>/dev/null || missing+=(python3 pyt
 fixtures=${CARGO_TARGET_DIR:-target}/fixtures
 
 # Succeeds if the fixture $1 was completely installed from the packages that follow, in those versions.
-is_installed() { grep -qsxF "${*:2}" "$fixtures/$1/installed"; }
+is_installed() { grep -qsxF -e "${*:2}" "$fixtures/$1/installed"; }
 
 # Makes the fixture $1 a virtual environment with the Python packages that follow.
 python_fixture() {
@@ -157,7 +157,10 @@ if [[ " $* " == *" servers "* ]]; then
   scripts/jars.sh kafka kafka
   # An independent client of DynamoDB and S3. The tests of tests/teleport run in the same environment, and read YAML.
   python_fixture boto3 boto3==1.45.14 PyYAML==6.0.5
-  scripts/firestore.sh install
+  if emulator=$(scripts/firestore.sh); then
+    python_fixture firestore --no-compile --only-binary :all: google-cloud-firestore==2.34.3
+    [ "$fixtures/firestore/emulator.jar" -ef "$emulator" ] || ln -sf "$emulator" "$fixtures/firestore/emulator.jar"
+  fi
 fi
 
 if [[ " $* " == *" browser "* ]]; then

@@ -15,7 +15,7 @@ if [ "${1:-}" = long ]; then
     echo "DYNAMODB_LOCAL=off: the simulator is not compared with DynamoDB Local, and replaces it in other tests"
     chosen+=(--skip local::)
   fi
-elif ! scripts/firestore.sh find; then
+elif ! scripts/firestore.sh >/dev/null; then
   echo "Google's emulator of Firestore is missing (see scripts/firestore.sh), so Firestore gets only scripted tests"
   chosen+=(--skip emulator::)
 fi
