@@ -110,4 +110,25 @@ mod tests {
             "both pipelines share one reader"
         );
     }
+
+    /// With less, a comparison takes its parts in turns, and a planned `promote` takes nearly twice as long.
+    #[test]
+    fn the_default_leaves_24_mib_to_each_pipeline_of_a_cluster_on_aws() {
+        let recipient = crate::config::BackupKeyring::generate().1;
+        let state = "  - name: state\n";
+        let backup = format!(
+            "{state}    backup: {{ uri: 's3://backup?region=r', recipients: {} }}\n",
+            recipient.reveal()
+        );
+        let text = include_str!("../../examples/config/aws.yaml")
+            .replace("${file:/etc/driftless/journal.key}", &"ab".repeat(32))
+            .replace(state, &backup);
+
+        let config =
+            crate::config::parse("f", &text, &driftless_core::yaml::ProcessEnvironment).unwrap();
+
+        assert_eq!(config.backups(), 1);
+        let share = config.memory_share() >> 20;
+        assert!(share >= 24, "{share} MiB");
+    }
 }
