@@ -143,7 +143,8 @@ pub trait ObjectStorage: Send + Sync {
         length: u64,
     ) -> BoxedFuture<'a, (Bytes, ObjectAttributes)>;
 
-    /// Creates an object, unless its name exists. Returns whether it was created.
+    /// Creates an object, unless its name exists. Returns whether it was created. In a bucket, an object that already has
+    /// these bytes counts as created, because it may come from a request whose answer was lost.
     fn create<'a>(
         &'a self,
         name: &'a str,

@@ -28,6 +28,7 @@ pub mod fuzz_corpus;
 pub mod kafka;
 pub mod latency_link;
 pub mod log_capture;
+pub mod lossy_link;
 pub mod memory;
 pub mod paths;
 pub mod pgbouncer;

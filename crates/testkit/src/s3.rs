@@ -198,7 +198,13 @@ impl S3Server {
 
     /// Teleport's URI of a bucket, or of a path in it.
     pub fn uri(&self, path: &str) -> String {
-        format!("s3://{path}?region={}&endpoint={}", self.region, self.url())
+        self.uri_by(self.port, path)
+    }
+
+    /// The same through a proxy at `port`.
+    pub fn uri_by(&self, port: u16, path: &str) -> String {
+        let region = self.region;
+        format!("s3://{path}?region={region}&endpoint=http://127.0.0.1:{port}")
     }
 
     /// rclone's name of a bucket, or of a path in it.

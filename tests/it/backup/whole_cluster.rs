@@ -3,8 +3,9 @@
 use std::fs;
 
 use driftless_testkit::audit::{AuditBackend, TestAuditLog, events};
+use driftless_testkit::lossy_link::{LossyLink, UploadFault};
 use driftless_testkit::program::TestSite;
-use driftless_testkit::s3::{self};
+use driftless_testkit::s3::{self, S3Server};
 use driftless_testkit::until::PATIENCE;
 use jiff::Timestamp;
 
@@ -150,6 +151,35 @@ fn a_renamed_pipeline_is_restored_under_both_names() {
     assert_says(&case.read("restore", &rest), 0, &[]);
     restored.assert_holds(&all);
     sh(site, "cp records-back/* records; diff -rx '.*' records new");
+}
+
+#[test]
+fn a_broken_upload_fails_neither_a_backup_nor_a_restore() {
+    let s3 = S3Server::start();
+    for (index, fault) in UploadFault::ALL.into_iter().enumerate() {
+        let link = LossyLink::to(s3.port, fault);
+        let bucket = format!("backup-{index}");
+        s3.create(&bucket);
+        let case = BackupFixture::new("lossy", "sqlite", Some(s3.uri_by(link.port, &bucket)), "");
+        let records = case.site.folder().join("records");
+        record(&case.site, "records", 1, 1000);
+        case.site.configure(&format!(
+            "pipelines:\n- {}\n\
+             - {{ name: recordings, src: {{ type: objects, layout: recordings, uri: 'file://{}' }} }}",
+            case.yaml.replace('\n', "\n  "),
+            records.display()
+        ));
+
+        case.back_up();
+        assert!(link.take_broken() > 0);
+        assert_says(&case.read("backup verify", &[]), 0, &["sound"]);
+
+        let recordings = format!("recordings-{index}");
+        let restored = case.restored(&["--to-recordings", &s3.uri_by(link.port, &recordings)]);
+        assert_eq!(link.take_broken(), 1, "{fault:?}");
+        case.source.assert_in(&restored);
+        s3::assert_same(records.to_str().unwrap(), &s3.remote(&recordings));
+    }
 }
 
 #[test]

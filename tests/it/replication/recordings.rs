@@ -8,6 +8,7 @@ use std::time::{Duration, SystemTime};
 
 use driftless_objects::object_storage::{ObjectAttributes, ResumableMultipartUpload};
 use driftless_testkit::audit::{AuditBackend, TestAuditLog, event};
+use driftless_testkit::lossy_link::{LossyLink, UploadFault};
 use driftless_testkit::s3::{S3Server, assert_same, contents, odd_bucket, pipeline, session, site};
 use driftless_testkit::until::PATIENCE;
 use serde_json::{Value, json};
@@ -220,6 +221,7 @@ async fn stores_refuse_to_replace_an_object() {
             .unwrap();
         assert!(store.create("a.tar", "first".into(), none).await.unwrap());
         assert!(!store.create("a.tar", "second".into(), none).await.unwrap());
+        assert!(!store.create("a.tar", "other".into(), none).await.unwrap());
         assert!(!store.complete(&upload, vec![part]).await.unwrap());
     }
     assert_eq!(
@@ -546,6 +548,40 @@ fn an_abandoned_upload_hides_no_recording() {
         assert!(
             said.contains(r#""left_out":1"#) && said.contains("`multi`: half.tar"),
             "{said}"
+        );
+    }
+}
+
+#[test]
+fn a_broken_upload_fails_no_clone() {
+    let s3 = S3Server::start();
+    for (index, fault) in UploadFault::ALL.into_iter().enumerate() {
+        let bucket = format!("copy-{index}");
+        let link = LossyLink::to(s3.port, fault);
+        let dir = tempfile::tempdir().unwrap();
+        let yaml = pipeline(
+            "recordings",
+            &uri(dir.path()),
+            &s3.uri_by(link.port, &bucket),
+        );
+        let site = site("lossy", &yaml, &[]);
+
+        write(&dir.path().join("a.tar"), &contents(1, 100_000));
+        write(&dir.path().join("pending/a.summary.json"), b"waits");
+        assert_eq!(site.done("clone", &[])["written"], 2, "{fault:?}");
+        assert_eq!(link.take_broken(), 2);
+
+        // This upload replaces an object.
+        fs::remove_dir_all(dir.path().join("pending")).unwrap();
+        write(&dir.path().join("a.summary.json"), b"final");
+        assert_eq!(site.done("clone", &[])["written"], 1, "{fault:?}");
+        assert_eq!(link.take_broken(), 1);
+
+        assert_same(dir.path().to_str().unwrap(), &s3.remote(&bucket));
+        assert_eq!(
+            s3.versions(&bucket),
+            ["a.summary.json", "a.summary.json", "a.tar"],
+            "no upload has arrived twice"
         );
     }
 }

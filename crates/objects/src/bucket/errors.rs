@@ -5,6 +5,7 @@
 
 use driftless_aws::errors::{chain, find_cause};
 use driftless_core::error::{Error, ErrorKind};
+use object_store::client::{HttpError, HttpErrorKind};
 
 use crate::object_storage::ARCHIVED;
 
@@ -31,6 +32,19 @@ pub(super) fn translated(attempt: &str, error: &object_store::Error) -> Error {
         None if !cause.contains('<') => Error::transient(format!("cannot {attempt}: {cause}")),
         status => from_response(attempt, status.unwrap_or(200), &cause),
     }
+}
+
+/// Whether the connection was reset, so that the request may have arrived or not.
+pub(super) fn is_interrupted(error: &object_store::Error) -> bool {
+    find_cause::<HttpError>(error).is_some_and(|cause| cause.kind() == HttpErrorKind::Interrupted)
+}
+
+/// Whether the store has refused a write because of its `If-None-Match` or `If-Match`.
+pub(super) fn is_unmet_condition(error: &object_store::Error) -> bool {
+    matches!(
+        error,
+        object_store::Error::AlreadyExists { .. } | object_store::Error::Precondition { .. }
+    )
 }
 
 /// Returns the text of the first element `name` in a document of S3.

@@ -17,8 +17,10 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
+use aws_lc_rs::digest::{SHA256, digest};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::Bytes;
+use driftless_core::backoff::RetryBackoff;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::CheckFinding;
 use driftless_core::source::BoxedFuture;
@@ -37,13 +39,13 @@ use object_store::{
 use tokio::sync::OnceCell;
 
 use self::bucket_listing::BucketListingRequest;
-use self::errors::{NO_BUCKET, translated};
+use self::errors::{NO_BUCKET, is_interrupted, is_unmet_condition, translated};
 use self::iam_policy::BucketPrincipal;
 use self::signed_requests::{BucketHttpClient, BucketRequest, CloudRequestSigner};
 use crate::config_keys::{ObjectEndpointSettings, ObjectLocation};
 use crate::object_layout::{ObjectLayout, from_azure, in_azure};
 use crate::object_storage::{
-    BucketProtection, ListedObject, ObjectAttributes, ObjectStorage, ResumableMultipartUpload,
+    BucketProtection, ListedObject, ObjectAttributes, ObjectStorage, ResumableMultipartUpload, find,
 };
 
 /// LIMIT: how long a request may take. To transfer a part of 8 MiB in this time, the network must carry 70 KiB a
@@ -60,31 +62,6 @@ struct BucketClients {
     client: Arc<dyn ObjectStoreClient>,
     requests: Arc<BucketHttpClient>,
     s3: Option<s3::S3SpecificClient>,
-}
-
-impl BucketClients {
-    async fn put(
-        &self,
-        path: Path,
-        bytes: Bytes,
-        attributes: &ObjectAttributes,
-        mode: PutMode,
-    ) -> object_store::Result<()> {
-        let (attributes, tags) = self.requests.cloud.encode(attributes);
-        self.client
-            .put_opts(
-                &path,
-                bytes.into(),
-                PutOptions {
-                    mode,
-                    tags,
-                    attributes,
-                    ..PutOptions::default()
-                },
-            )
-            .await
-            .map(drop)
-    }
 }
 
 /// One side of a pipeline that is a bucket.
@@ -108,6 +85,14 @@ fn retries() -> RetryConfig {
         retry_timeout: Duration::from_secs(20),
         ..RetryConfig::default()
     }
+}
+
+/// The same limits, for the retries that `object_store` does not make.
+fn backoff() -> RetryBackoff {
+    let retries = retries();
+    RetryBackoff::new(Duration::from_millis(100), retries.retry_timeout)
+        .tries(retries.max_retries as u32 + 1)
+        .within(retries.retry_timeout)
 }
 
 impl BucketStore {
@@ -244,6 +229,59 @@ impl BucketStore {
             .map_err(|error| translated(&attempt(), &error))
     }
 
+    /// Writes an object in one request, if the condition of `mode` holds or the object already has these bytes.
+    ///
+    /// `object_store` repeats a conditional request after an orderly close, but not after a reset. Either way the first
+    /// request may have arrived, and then the second one fails its condition.
+    async fn put(
+        &self,
+        clients: &BucketClients,
+        path: Path,
+        name: &str,
+        bytes: Bytes,
+        attributes: &ObjectAttributes,
+        mode: PutMode,
+    ) -> object_store::Result<()> {
+        let (attributes, tags) = clients.requests.cloud.encode(attributes);
+        let options = PutOptions {
+            mode,
+            tags,
+            attributes,
+            ..PutOptions::default()
+        };
+
+        let request = || {
+            let payload = bytes.clone().into();
+            clients.client.put_opts(&path, payload, options.clone())
+        };
+        let answer = backoff()
+            .retry(request, |answer| answer.as_ref().is_err_and(is_interrupted))
+            .await;
+
+        match answer {
+            Err(error) if is_unmet_condition(&error) => match self.holds(name, bytes).await {
+                Ok(true) => Ok(()),
+                // An object that cannot be read is not known to be ours.
+                Ok(false) | Err(_) => Err(error),
+            },
+            answer => answer.map(drop),
+        }
+    }
+
+    /// Returns whether the object `name` has exactly these bytes.
+    async fn holds(&self, name: &str, bytes: Bytes) -> Result<bool> {
+        let size = bytes.len() as u64;
+        let sent = digest(&SHA256, &bytes);
+        // The caller has reserved memory for one copy.
+        drop(bytes);
+
+        let Some(object) = find(self, name).await?.filter(|one| one.size == size) else {
+            return Ok(false);
+        };
+        let stored = digest(&SHA256, &self.read(&object, 0..size).await?);
+        Ok(stored.as_ref() == sent.as_ref())
+    }
+
     /// Reads a range of an object. Only that of an empty object may be empty.
     async fn get(&self, object: &ListedObject, range: Range<u64>) -> Result<(HeaderMap, Bytes)> {
         let attempt = format!("read {}/{}", self.settings, object.name);
@@ -372,9 +410,7 @@ impl BucketStore {
 /// Returns true if the request created the object, and false if the object already existed.
 fn is_created<T>(answer: object_store::Result<T>) -> object_store::Result<bool> {
     match answer {
-        Err(
-            object_store::Error::AlreadyExists { .. } | object_store::Error::Precondition { .. },
-        ) => Ok(false),
+        Err(error) if is_unmet_condition(&error) => Ok(false),
         answer => answer.map(|_| true),
     }
 }
@@ -456,7 +492,10 @@ impl ObjectStorage for BucketStore {
         attributes: &'a ObjectAttributes,
     ) -> BoxedFuture<'a, bool> {
         Box::pin(self.send("create", name, move |clients, path| async move {
-            is_created(clients.put(path, bytes, attributes, PutMode::Create).await)
+            is_created(
+                self.put(clients, path, name, bytes, attributes, PutMode::Create)
+                    .await,
+            )
         }))
     }
 
@@ -479,7 +518,7 @@ impl ObjectStorage for BucketStore {
             }),
         };
         Box::pin(self.send("replace", &old.name, move |clients, path| {
-            clients.put(path, bytes, attributes, mode)
+            self.put(clients, path, &old.name, bytes, attributes, mode)
         }))
     }
 

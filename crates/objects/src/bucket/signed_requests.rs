@@ -1,10 +1,7 @@
 //! Sends the requests that `object_store` lacks, or whose answers it changes, with its credentials and signers.
 
-use std::time::Duration;
-
 use bytes::Bytes;
 use driftless_aws::rds_auth_token::QUERY;
-use driftless_core::backoff::RetryBackoff;
 use driftless_core::error::{Error, Result, root_cause};
 use hyper::Method;
 use object_store::HeaderMap;
@@ -15,8 +12,8 @@ use object_store::gcp::GcpCredentialProvider;
 use percent_encoding::{AsciiSet, utf8_percent_encode};
 use serde::de::DeserializeOwned;
 
+use super::backoff;
 use super::errors::{from_response, translated};
-use super::retries;
 
 /// The characters that a signed path must escape.
 const PATH: &AsciiSet = &QUERY.remove(b'/');
@@ -79,11 +76,8 @@ impl BucketHttpClient {
         attempt: &str,
         request: BucketRequest<'_>,
     ) -> Result<(HeaderMap, Bytes)> {
-        let backoff = RetryBackoff::new(Duration::from_millis(100), retries().retry_timeout)
-            .tries(retries().max_retries as u32 + 1)
-            .within(retries().retry_timeout);
         let send = || self.send_once(attempt, &request);
-        backoff
+        backoff()
             .retry(send, |answer| {
                 answer
                     .as_ref()
