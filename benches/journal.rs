@@ -397,6 +397,7 @@ async fn capture(
         RelaySettings {
             isolates_tables: false,
             observations: None,
+            other_captures: None,
             name: "bench".into(),
             names: Vec::new(),
             ack: AckPolicy::Journal,

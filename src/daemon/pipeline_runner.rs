@@ -330,7 +330,7 @@ impl OpenedPipelines {
             Entry::Occupied(known) => known.into_mut(),
             Entry::Vacant(new) => new.insert(reader(
                 &self.config,
-                pipeline,
+                &pipeline.to_any(),
                 &pipeline.reader,
                 AckPolicy::Sink,
                 source,

@@ -11,6 +11,7 @@ pub(crate) mod http_server;
 pub(crate) mod lane_writer;
 pub(crate) mod live_status;
 pub(crate) mod open_pipeline;
+mod other_captures;
 pub(crate) mod pipeline_builder;
 pub(crate) mod pipeline_status;
 pub(crate) mod progress_probe;

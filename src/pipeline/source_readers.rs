@@ -32,8 +32,9 @@ use driftless_teleport::filter::item_classes;
 use jiff::Timestamp;
 
 use crate::config::unreadable_source::UnreadableSource;
-use crate::config::{Config, DestinationSettingsField, PipelineConfig};
+use crate::config::{AnyPipeline, Config, DestinationSettingsField, PipelineConfig};
 use crate::pipeline::open_pipeline::FollowedSource;
+use crate::pipeline::other_captures::SharedCopies;
 use crate::registry::{codec, damage_policy};
 use crate::state_dir::{ObservedPeriods, StateDir};
 
@@ -149,7 +150,7 @@ pub(crate) fn items(src: &dyn EndpointSettings) -> Result<Option<JournalItemRead
 /// Config if a key in `journal` is invalid.
 pub(crate) fn reader(
     config: &Config,
-    pipeline: &PipelineConfig<impl DestinationSettingsField>,
+    pipeline: &AnyPipeline,
     name: &str,
     ack: AckPolicy,
     source: FollowedSource,
@@ -168,6 +169,11 @@ pub(crate) fn reader(
     let is_vital =
         (pipeline.src.layout() == DataLayout::Cluster).then_some(item_classes::is_authority as _);
     let items = items(&*pipeline.src)?;
+    let other_captures = if pipeline.src.traits().merges_backlog {
+        Some(Box::new(SharedCopies::open(config, pipeline)?) as _)
+    } else {
+        None
+    };
     let settings = RelaySettings {
         name: name.to_owned(),
         names: pipeline.shares.clone(),
@@ -200,6 +206,7 @@ pub(crate) fn reader(
             }),
         isolates_tables: pipeline.src.layout() == DataLayout::Raw && !pipeline.is_audit(),
         observations: Some(Arc::new(HeadObservationFile::of(config, pipeline))),
+        other_captures,
         now: wall_clock,
         periods: config.timing.periods,
     };

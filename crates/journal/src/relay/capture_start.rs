@@ -29,7 +29,31 @@ pub(super) enum CaptureRequester<'a> {
     Journal,
 }
 
+/// Knows how far the captures of other machines have come.
+pub trait OtherCaptures: Send + Sync {
+    /// Returns positions of the source that some capture has reached, which may be this machine's own.
+    fn positions(&self) -> BoxedFuture<'_, Vec<Checkpoint>>;
+}
+
 impl JournalRelay {
+    /// Opens the source's stream where the journal ends, at `reached`.
+    ///
+    /// # Errors
+    /// Also PositionLost, if its backlog would hide changes that another machine has captured one by one.
+    async fn follow_journal_end(&self, reached: &Checkpoint) -> Result<Box<dyn ChangeStream>> {
+        let tail = self.follow(reached).await?;
+
+        if let Some(others) = &self.settings.other_captures {
+            let positions = others.positions().await?;
+            if positions.iter().any(|other| other.is_ahead_of(reached)) {
+                return Err(Error::position_lost(
+                    "the replica or the backup has changes after the journal's end",
+                ));
+            }
+        }
+        Ok(tail)
+    }
+
     /// Returns whether the last capture ended because the source no longer had the next changes. Some sources report
     /// such a gap only on a read, not when their stream is opened.
     fn was_lost(&self) -> bool {
@@ -66,7 +90,7 @@ impl JournalRelay {
                 false if sink.is_none() && self.was_lost() => Err(Error::position_lost(
                     "the source no longer has the changes after the journal's end",
                 )),
-                false => self.follow(&reached).await,
+                false => self.follow_journal_end(&reached).await,
                 true => Err(Error::position_lost(
                     "the journal ends before the position of a destination",
                 )),

@@ -83,7 +83,7 @@ impl JournalFollower {
     /// Creates a follower for the destination `name`, which has everything up to `from`.
     ///
     /// # Errors
-    /// PositionLost, when the journal does not reach back to `from`, or ends before it.
+    /// PositionLost, when the journal does not reach back to `from`, ends before it, or has it only within a backlog.
     pub(super) async fn new(
         relay: &JournalRelay,
         hub: &Arc<SharedCaptureState>,
@@ -117,6 +117,13 @@ impl JournalFollower {
         })
         .await;
         follower.aliases = found.map_err(damage_as_gap)?;
+        // The capture could not ask this destination at its start, and its backlog has what that had got already.
+        if relay.settings.other_captures.is_some() && !follower.aliases.is_empty() {
+            return Err(Error::position_lost(format!(
+                "cannot read the journal from {from}: another machine has reached that position, and this journal has \
+                 the changes around it only as one"
+            )));
+        }
         let catch_up = opened(follower.start_seek().await)?;
         // Tell the hub before registering. Otherwise the appender could overwrite the registration with an earlier
         // position of this destination.

@@ -61,6 +61,7 @@ use tokio::sync::{Mutex, Notify};
 use tokio::task::JoinHandle;
 
 use self::capture_start::CaptureRequester;
+pub use self::capture_start::OtherCaptures;
 use self::excluded_tables::ExcludedTables;
 use self::flush_thread::FlushThread;
 use self::head_observer::SourceHeadObserver;
@@ -103,6 +104,9 @@ pub struct RelaySettings {
     pub isolates_tables: bool,
     /// Learns up to when the journal is complete. With it, the source is asked about every `TaskPeriods::backup`.
     pub observations: Option<Arc<dyn HeadObservationLog>>,
+    /// Set for a source that gives a backlog as one transaction. The journal then records a gap in place of a backlog
+    /// that another machine has captured in part.
+    pub other_captures: Option<Box<dyn OtherCaptures>>,
     /// Returns the time, in microseconds since 1970.
     pub now: fn() -> UnixMicros,
     /// How often the relay tidies the journal, checks the source and retries.

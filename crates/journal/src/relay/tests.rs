@@ -201,6 +201,7 @@ pub(super) fn settings(disk: &FaultyDisk, ack: AckPolicy, names: &[&str]) -> Rel
     RelaySettings {
         isolates_tables: false,
         observations: None,
+        other_captures: None,
         name: "numbers".into(),
         names: names.iter().map(|name| (*name).to_owned()).collect(),
         ack,
