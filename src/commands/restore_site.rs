@@ -12,26 +12,30 @@ use driftless_core::endpoint::{EndpointSettings, PipelineSide};
 use driftless_core::error::{CommandObjection, Error, ErrorKind, Result};
 use driftless_core::failpoint;
 use driftless_core::live_cluster_guard::LiveClusterGuard as _;
-use driftless_core::model::{BrakeHold, DataLayout, OwnerId, UnixMicros, commit_time};
+use driftless_core::model::{
+    BrakeHold, ChangeBatch, Checkpoint, DataLayout, OwnerId, UnixMicros, commit_time,
+};
 use driftless_core::page_reader::any_row;
 use driftless_core::timing_settings::wall_clock;
 use driftless_engine::write_admission::Overrides;
 use driftless_journal::relay::blocking;
-use driftless_journal::snapshots;
+use driftless_journal::{JournalReader, aliases, snapshots, unbroken};
 use driftless_lifecycle::{
     AdvisedCommand, ConfiguredSite, LifecycleCommand, Refusal, SiteRole, TimelineFork, TimelineId,
     TimelineName, TimelineTree, TransitionAction,
 };
-use driftless_teleport::cluster_summary::read_authorities;
+use driftless_teleport::cluster_summary::{ClusterSummary, derived_id, read_authorities};
 use driftless_teleport::rewind_review::{RewindChoices, RewindConsequences, RewindReview};
 use jiff::Timestamp;
 use serde::Serialize;
 use tokio_util::sync::CancellationToken;
+use uuid::Uuid;
 
 use crate::backup::damage_scanner::OperatorAcceptedDamage;
 use crate::backup::{self, backup_history, damage_scanner};
+use crate::commands::history::show::each_item;
 use crate::commands::rewind_review::{
-    JournalWithEncoding, RewindReviewer, add_kept, scratch_route,
+    JournalWithEncoding, RewindReviewer, add_kept, quietly, scratch_route,
 };
 use crate::config::{AnyPipeline, BackupConfig, BackupKeyring, Config, PipelineConfig};
 use crate::daemon::command_lock::CommandLock;
@@ -53,6 +57,7 @@ use crate::recovery::execute::release;
 use crate::recovery::observe::{ClusterView, CommandEvidence};
 use crate::recovery::replication_direction;
 use crate::recovery::write_guard::DestinationWritePermit;
+use crate::registry::codec;
 use crate::state_dir::StateDir;
 
 /// Which state [`crate::Replicator::restore`] writes, and where.
@@ -107,15 +112,18 @@ pub(crate) struct RestoreSource {
     pub chosen: Option<TimelineName>,
 }
 
-/// The holds that others know of a journal's timeline.
-struct WitnessedHolds {
-    of_replica: Vec<BrakeHold>,
-    of_backup: Option<BrakeHold>,
+/// What the replica and the backup know. The holds are those of a journal's timeline.
+struct WitnessReport {
+    replica_holds: Vec<BrakeHold>,
+    backup_hold: Option<BrakeHold>,
+    replica_cluster: Option<Uuid>,
+    backup_cluster: Option<Uuid>,
+    replica_position: Option<Checkpoint>,
 }
 
-impl WitnessedHolds {
-    fn all(&self) -> impl Iterator<Item = &BrakeHold> {
-        self.of_replica.iter().chain(&self.of_backup)
+impl WitnessReport {
+    fn holds(&self) -> impl Iterator<Item = &BrakeHold> {
+        self.replica_holds.iter().chain(&self.backup_hold)
     }
 }
 
@@ -168,7 +176,7 @@ impl RestoreSource {
         };
         let unseen = witnessed
             .iter()
-            .flat_map(WitnessedHolds::all)
+            .flat_map(WitnessReport::holds)
             .chain(&cached)
             .filter(|hold| is_unseen(hold))
             .min_by_key(|hold| onset(hold));
@@ -177,7 +185,7 @@ impl RestoreSource {
             let error = no_time_before(hold, "before this journal began");
             let can_fail_over = witnessed
                 .as_ref()
-                .is_some_and(|holds| holds.of_replica.iter().any(is_unseen));
+                .is_some_and(|report| report.replica_holds.iter().any(is_unseen));
             return Err(self
                 .offer_other_copies(config, error, can_fail_over)?
                 .with_remedy("For the damaged state, add", "--at end"));
@@ -202,6 +210,10 @@ impl RestoreSource {
         }
 
         let Some(hold) = first else {
+            self.require_snapshot_after_gap().await?;
+            if let Some(witnessed) = &witnessed {
+                Box::pin(self.require_same_cluster(config, witnessed)).await?;
+            }
             return Ok(None);
         };
         let Some(before) = hold.before else {
@@ -214,6 +226,74 @@ impl RestoreSource {
         Ok(Some(hold))
     }
 
+    /// Fails if no snapshot follows the last gap of a cluster's journal. That of a wiped source never does.
+    async fn require_snapshot_after_gap(&self) -> Result<()> {
+        let ReadOnlyJournal { disk, keys, .. } = self.log.clone();
+        let is_unbroken = move || match snapshots(&disk, &keys)?.last() {
+            Some(newest) => unbroken(&disk, &keys, newest.began, u64::MAX),
+            None => Ok(true),
+        };
+
+        // The restore itself says what else is wrong with a journal.
+        if self.reader.src.layout() != DataLayout::Cluster
+            || blocking("read the history", is_unbroken)
+                .await
+                .unwrap_or(true)
+        {
+            return Ok(());
+        }
+
+        let error = Error::config(
+            "this journal has no snapshot since its last gap: one is under way, or the source was wiped",
+        );
+        Err(
+            offer_backup(error.during("restore the newest state"), &self.reader)
+                .with_remedy("See which", "driftless status"),
+        )
+    }
+
+    /// Fails if the journal ends without the cluster that the replica or the backup has. No hold shows that, because
+    /// neither takes anything from a source that was wiped or installed anew.
+    async fn require_same_cluster(&self, config: &Config, witnessed: &WitnessReport) -> Result<()> {
+        let known = [witnessed.replica_cluster, witnessed.backup_cluster];
+        if known == [None, None] {
+            return Ok(());
+        }
+        // The restore itself says what is wrong with a journal.
+        let Ok(last) = self.last_cluster().await else {
+            return Ok(());
+        };
+        if last.id.is_some() && known.contains(&last.id) && last.refusals().is_empty() {
+            return Ok(());
+        }
+
+        let error = Error::config(
+            "the source lacks the cluster that its copies have, and may have lost it before this journal began",
+        )
+        .during("choose a time before the damage");
+        Err(self
+            .offer_other_copies(config, error, witnessed.replica_cluster.is_some())?
+            .with_remedy("For the damaged state, add", "--at end"))
+    }
+
+    /// Returns the cluster that the journal has at its end.
+    async fn last_cluster(&self) -> Result<ClusterSummary> {
+        let JournalWithEncoding { log, source } = self.encoded();
+        let codec = codec(&*source)?;
+
+        quietly(move || {
+            let mut rows = ChangeBatch::unpooled();
+            each_item(&log, &*source, None, ClusterSummary::concerns, |row| {
+                rows.push_row(row)
+            })?;
+
+            let mut cluster = ClusterSummary::default();
+            rows.rows().try_for_each(|row| cluster.note(row, &*codec))?;
+            Ok(cluster)
+        })
+        .await
+    }
+
     /// Fails if the damage lies in a gap or a backlog after the time `before`, and the last good state does too: the
     /// journal cannot prove that time, or others know a later one. This machine has `cached` a hold of the replica.
     /// `witnessed` is set if the others were asked already.
@@ -222,7 +302,7 @@ impl RestoreSource {
         config: &Config,
         before: Timestamp,
         cached: Option<BrakeHold>,
-        witnessed: Option<WitnessedHolds>,
+        witnessed: Option<WitnessReport>,
     ) -> Result<()> {
         let is_in_gap = async |time: UnixMicros| {
             let last = time_before_gap(&self.log, time).await;
@@ -247,8 +327,12 @@ impl RestoreSource {
             Some(known) => known,
             None => Box::pin(self.ask_witnesses(config)).await?,
         };
+        let is_replica_in_backlog = match &witnessed.replica_position {
+            Some(position) if may_be_backlog => self.lies_within_transaction(position).await,
+            _ => false,
+        };
         let good_times = witnessed
-            .all()
+            .holds()
             .chain(&cached)
             .filter_map(|hold| hold.before);
         let error = match (unproven, good_times.filter(|time| *time > before).min()) {
@@ -262,17 +346,31 @@ impl RestoreSource {
                      {before} and the damage"
                 ))
             }
+            (None, _) if is_replica_in_backlog => Error::config(format!(
+                "the replica has changes after {before}, which this journal has only together with the damage"
+            )),
             (None, _) => return Ok(()),
         };
 
         let error = error.during("choose a time before the damage");
-        let can_fail_over = witnessed
-            .of_replica
+        let is_held = witnessed
+            .replica_holds
             .iter()
             .any(|hold| hold.accepted.is_none());
+        let can_fail_over = is_held || is_replica_in_backlog;
         Err(self
             .offer_other_copies(config, error, can_fail_over)?
             .with_remedy("If the changes were right, add", "--at end"))
+    }
+
+    /// Whether the journal has the changes before and after `position` only as one transaction.
+    async fn lies_within_transaction(&self, position: &Checkpoint) -> bool {
+        let ReadOnlyJournal { disk, keys, .. } = self.log.clone();
+        let position = position.tail();
+
+        let search = move || aliases(&disk, &keys, &position, JournalReader::settled(&*disk));
+        let found = blocking("read the history", search).await;
+        found.is_ok_and(|found| !found.is_empty())
     }
 
     /// Adds the backup to an `error` about the journal, and the replica if the cluster `can_fail_over`.
@@ -299,26 +397,39 @@ impl RestoreSource {
         commit_time(all.ok()?.first()?.ended_at)
     }
 
-    /// Returns the holds that the replica and the backup have for the journal's timeline, as far as they answer.
-    async fn ask_witnesses(&self, config: &Config) -> Result<WitnessedHolds> {
+    /// Asks the replica and the backup, as far as they answer.
+    async fn ask_witnesses(&self, config: &Config) -> Result<WitnessReport> {
         let sites = self.sites(config)?;
         let of_replica = async {
             match &sites {
-                Some(sites) => sites.replica_holds(self.timeline()).await,
-                None => Vec::new(),
+                Some(sites) => tokio::join!(
+                    sites.replica_holds(self.timeline()),
+                    sites.replica_cluster(),
+                    sites.replica_position()
+                ),
+                None => (Vec::new(), None, None),
             }
         };
-        let (of_replica, newest) =
+        let ((replica_holds, replica_cluster, replica_position), newest) =
             tokio::join!(of_replica, newest_backup_entry(config, &self.reader));
 
+        // A test cluster, or a site that a promotion has left behind, may rightly be another cluster.
+        let is_same_cluster = replica_position.is_some()
+            && config.replica_of(&self.reader).is_some_and(|replica| {
+                replica.is_standby() && replication_direction::refuse_one_way(replica).is_ok()
+            });
+
         // The journal alone may do, so a backup that cannot be opened is only silent.
-        let of_backup = newest
-            .unwrap_or_default()
-            .filter(|newest| newest.timeline() == self.timeline())
-            .and_then(|newest| newest.brake.hold);
-        Ok(WitnessedHolds {
-            of_replica,
-            of_backup,
+        let newest = newest.unwrap_or_default();
+        let backup_cluster = newest.as_ref().and_then(|newest| newest.cluster.as_deref());
+        Ok(WitnessReport {
+            replica_holds,
+            replica_position,
+            replica_cluster: replica_cluster.filter(|_| is_same_cluster),
+            backup_cluster: backup_cluster.map(derived_id),
+            backup_hold: newest
+                .filter(|newest| newest.timeline() == self.timeline())
+                .and_then(|newest| newest.brake.hold),
         })
     }
 

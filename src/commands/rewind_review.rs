@@ -335,9 +335,9 @@ fn question_of_unread_site(why: &Error) -> CommandObjection {
 }
 
 /// Reads a history without the log lines that are meant for `show`.
-async fn quietly(
-    read: impl FnOnce() -> Result<RewindReviewer> + Send + 'static,
-) -> Result<RewindReviewer> {
+pub(super) async fn quietly<T: Send + 'static>(
+    read: impl FnOnce() -> Result<T> + Send + 'static,
+) -> Result<T> {
     blocking("read the history", || {
         with_default(NoSubscriber::default(), read)
     })

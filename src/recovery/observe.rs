@@ -9,7 +9,7 @@ use driftless_core::control_record::{self, ControlRecord};
 use driftless_core::convert::ItemCodec;
 use driftless_core::endpoint::OpenedSink;
 use driftless_core::error::{Error, ErrorKind, Result};
-use driftless_core::model::{BrakeHold, DetectedDamage, OwnerId};
+use driftless_core::model::{BrakeHold, Checkpoint, DetectedDamage, OwnerId};
 use driftless_core::page_reader::any_row;
 use driftless_core::row_store::RowStore;
 use driftless_lifecycle::{
@@ -202,6 +202,26 @@ impl ClusterSites {
         } else {
             Vec::new()
         }
+    }
+
+    /// Returns the id of the cluster that the replica holds, if it answers and holds one.
+    pub(crate) async fn replica_cluster(&self) -> Option<Uuid> {
+        let site = self.cached_direction().source.other();
+        let backend = self.backends[site].as_ref()?;
+
+        let reading = read_authorities(&*backend.endpoint.store, backend.codec.as_deref()?);
+        let found = tokio::time::timeout(self.timing.limits.answer, reading).await;
+        found.ok()?.ok()?.id
+    }
+
+    /// Returns the source's position that the replica has reached, if it answers and has one.
+    pub(crate) async fn replica_position(&self) -> Option<Checkpoint> {
+        let site = self.cached_direction().source.other();
+        let backend = self.backends[site].as_ref()?;
+
+        let asking = backend.endpoint.sink.inspect(&backend.pipelines[0]);
+        let record = tokio::time::timeout(self.timing.limits.answer, asking).await;
+        Some(record.ok()?.ok()??.frontier())
     }
 
     /// Asks the sites `asked`, and waits as long as their backends do.

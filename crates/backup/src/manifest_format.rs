@@ -69,7 +69,7 @@ pub struct BackupEntryManifest {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) rivals: Vec<PrimaryClaim>,
     /// The id of the one cluster that the backup holds; `None` for other data.
-    pub(crate) cluster: Option<String>,
+    pub cluster: Option<String>,
     pub(crate) series: String,
     /// Counts the entries of the series.
     pub(crate) index: u64,

@@ -112,7 +112,16 @@ impl ClusterSummary {
         elsewhere.map(|one| one.kind.as_str()).collect()
     }
 
-    fn note(&mut self, row: RowChange<'_>, bodies: &dyn ItemBodyEditor) -> Result<()> {
+    /// Whether the item under `key` is the cluster's name, or an authority.
+    pub fn concerns(key: &[u8]) -> bool {
+        key == NAME || key.starts_with(AUTHORITIES.as_bytes())
+    }
+
+    /// Adds an item.
+    ///
+    /// # Errors
+    /// If `bodies` cannot decode the name or an authority.
+    pub fn note(&mut self, row: RowChange<'_>, bodies: &dyn ItemBodyEditor) -> Result<()> {
         *self.items.get_or_insert(0) += 1;
         let class = item_classes::of(row.key).map_or("other", |known| known.class.name());
         *self.classes.entry(class.to_owned()).or_default() += 1;
