@@ -39,7 +39,7 @@ const USUAL_BACKENDS: &str =
     "sqlite,sqlite,sqlite,sqlite,sqlite,postgresql,postgresql,etcd,etcd,dynamodb";
 
 /// Sequences that have failed once, and that few seeds draw. A whole run begins with them.
-const REGRESSIONS: [&str; 12] = [
+const REGRESSIONS: [&str; 13] = [
     "dynamodb,dynamodb promote-source-lost failback revert promote roll-back-primary promote",
     "sqlite,sqlite,logs rename",
     "sqlite,sqlite server-on-replica",
@@ -53,6 +53,7 @@ const REGRESSIONS: [&str; 12] = [
     "sqlite,sqlite purge-after-clone",
     "sqlite,sqlite return-after-purge",
     "sqlite,sqlite blink new-pod edit write rehearse recall",
+    "sqlite,sqlite,logs return-after-wipe",
 ];
 
 /// The variables that docs/how-to/develop.md describes, except for those that choose the sequences.

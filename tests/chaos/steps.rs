@@ -154,6 +154,8 @@ pub enum ChaosStep {
     HandOver,
     /// The other machine takes over, and all roles are deleted. Then the first returns, with a gap in its journal.
     ReturnAfterPurge,
+    /// The other machine takes over, and stops. Then all items are deleted, and the first returns.
+    ReturnAfterWipe,
     /// The primary is lost with both machines, and the operator promotes an outdated replica on a new one.
     LoseRegion(ReplicaLag),
     /// All roles are deleted. Before the failover, somebody starts an auth server on the held replica.
@@ -239,6 +241,7 @@ const STEPS: &[(&str, ChaosStep, [usize; 3])] = {
         ("purge-after-clone", PurgeAfterClone, [1, 0, 0]),
         ("hand-over", HandOver, [1, 0, 0]),
         ("return-after-purge", ReturnAfterPurge, [1, 0, 0]),
+        ("return-after-wipe", ReturnAfterWipe, [1, 0, 0]),
         (
             "lose-region-replica-away",
             LoseRegion(ReplicaLag::Away),
@@ -409,6 +412,7 @@ impl ChaosSequence {
                     | ChaosStep::PurgeTwice
                     | ChaosStep::PurgeAfterClone
                     | ChaosStep::ReturnAfterPurge
+                    | ChaosStep::ReturnAfterWipe
                     | ChaosStep::Disconnect(TargetRole::Primary, _),
                     _,
                 ) => ExpectedSituation::Struck,

@@ -11,9 +11,10 @@ use std::time::Duration;
 use driftless_testkit::etcd;
 use driftless_testkit::until::{until, within};
 use jiff::{SignedDuration, Timestamp};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::OPTIONS;
+use crate::backend::ChaosBackend;
 use crate::cluster::{
     self, BackendItems, CriticalClass, GARBAGE, ItemWrites, PrimaryHistory, STRAY_HEARTBEAT,
     STRAY_ROLE,
@@ -208,6 +209,7 @@ impl ChaosWorld {
                 | ChaosStep::PurgeAfterClone
                 | ChaosStep::HandOver
                 | ChaosStep::ReturnAfterPurge
+                | ChaosStep::ReturnAfterWipe
                 | ChaosStep::Disconnect(..)
                 | ChaosStep::LoseRegion(_)
                 | ChaosStep::UseReplica(_)
@@ -227,6 +229,7 @@ impl ChaosWorld {
             ChaosStep::PurgeAfterClone => self.purge_after_clone()?,
             ChaosStep::HandOver => self.hand_over()?,
             ChaosStep::ReturnAfterPurge => self.return_after_purge()?,
+            ChaosStep::ReturnAfterWipe => self.return_after_wipe()?,
             ChaosStep::LoseRegion(lag) => self.lose_region(lag)?,
             ChaosStep::UseReplica(server) => self.use_replica(server)?,
             ChaosStep::Disconnect(role, outage) => {
@@ -663,6 +666,50 @@ impl ChaosWorld {
         self.await_hold()?;
         self.await_backup()?;
         self.judge_default_restores(good);
+        Ok(())
+    }
+
+    /// No machine sees the wipe. The one that returns must not date it before what the other has replicated.
+    fn return_after_wipe(&mut self) -> OracleResult {
+        if !self.is_replicating() {
+            return Ok(());
+        }
+        self.hand_over()?;
+        self.terminal = 1 - self.terminal;
+
+        // One of the first two deletes the token, which a brake would take for the beginning of the wipe.
+        (0..3).for_each(|_| self.write());
+        let good = Timestamp::now();
+        self.protect()?;
+        self.await_backup()?;
+
+        self.machines.iter_mut().for_each(ChaosMachine::stop);
+        self.await_later_time();
+        self.strike_primary(DisasterKind::Wipe)?;
+
+        self.terminal = 1 - self.terminal;
+        self.machine().start();
+        self.await_hold()?;
+
+        // Other backends give the returning machine every change, so its brake may rightly go back to that deletion.
+        let is_sqlite = matches!(self.sites[self.primary].backend, ChaosBackend::Sqlite(_));
+        if is_sqlite && self.has_logs {
+            self.await_backup_attempt()?;
+            self.judge_default_restores(good);
+        }
+        Ok(())
+    }
+
+    /// Waits until a running process has shipped to the backup, or has said why it cannot.
+    fn await_backup_attempt(&mut self) -> OracleResult {
+        let has_tried = |status: &Value| {
+            let backup = &status["pipelines"][0]["backup"];
+            !(backup["complete"].is_null() && backup["error"].is_null())
+        };
+
+        if !self.wait(|world| Ok(world.statuses().iter().any(has_tried)))? {
+            return self.abort(ViolationKind::BackupStalled, self.describe_daemons());
+        }
         Ok(())
     }
 

@@ -42,6 +42,13 @@ impl Installation {
         Self { pod, a, b, yaml }
     }
 
+    /// A cluster with a backup, and without a replica.
+    pub fn backup_only(name: &str) -> Self {
+        let mut all = Self::new(name);
+        all.yaml = format!("pipelines:\n- name: state\n  src: {}\n", all.a.yaml());
+        all.with_backup()
+    }
+
     pub fn with(mut self, more: &str) -> Self {
         self.yaml += more;
         self.pod.configure(&self.yaml);

@@ -4,3 +4,4 @@ mod page;
 mod refusals;
 mod timelines;
 mod transitions;
+mod unseen_damage;

@@ -621,10 +621,7 @@ fn a_pod_that_returns_after_the_damage_restores_from_the_backup() {
 
 /// Lets a second pod back up a good change and a disaster of a cluster without a replica, while the first is away.
 fn missed_damage_without_a_replica(name: &str) -> Installation {
-    let mut all = Installation::new(name);
-    all.yaml = format!("pipelines:\n- name: state\n  src: {}\n", all.a.yaml());
-    let all = all.with_backup();
-
+    let all = Installation::backup_only(name);
     let first = all.pod.start("run", &[]);
     until_shipped(&all.pod);
     assert!(first.stop(PATIENCE).success());
