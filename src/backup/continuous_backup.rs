@@ -28,10 +28,7 @@ use tokio_util::sync::CancellationToken;
 use super::cluster_members::{BackupMemberShipper, BackupShippingTarget};
 use super::damage_decision::{DamageCheckedRange, DamageReportSource, ReplicaBrakeState};
 use super::damage_scanner::{DamageReport, JournalDamageScanner, OperatorAcceptedDamage, rules_of};
-use super::{
-    branch_notice, extra_file_backup, hold_notice, own_brake, resumed, site_addresses, threshold,
-    uploader,
-};
+use super::{branch_notice, extra_file_backup, hold_notice, resumed, site_addresses, uploader};
 use crate::config::{AnyPipeline, BackupConfig, Config};
 use crate::pipeline::live_status::{BackupStatus, LiveStatus};
 use crate::recovery::cluster_sites::ClusterSites;
@@ -199,7 +196,8 @@ impl ContinuousBackup {
         &self,
         consent: &OperatorAcceptedDamage,
     ) -> BoxedFuture<'static, Option<DamageCheckResult>> {
-        let Some((threshold, (disk, keys))) = threshold(&self.pipeline).zip(self.relay.journal())
+        let Some((threshold, (disk, keys))) =
+            self.pipeline.brake_threshold().zip(self.relay.journal())
         else {
             return Box::pin(async { Ok(None) });
         };
@@ -270,7 +268,9 @@ impl ContinuousBackup {
         let (files, unread) = extra_file_backup::read(&self.backup.files).await;
         problems.extend(unread.first().map(Error::to_string));
 
-        let replica = own_brake(&self.pipeline)
+        let replica = self
+            .pipeline
+            .backup_brake()
             .is_none()
             .then(|| self.status.get());
         if replica

@@ -30,7 +30,7 @@ use jiff::Timestamp;
 
 use crate::backup::cluster_members::BackupMemberShipper;
 use crate::backup::damage_scanner::SnapshotItemCounter;
-use crate::config::{AnyPipeline, BackupConfig, BackupMemberConfig, Config, DeletionThreshold};
+use crate::config::{AnyPipeline, BackupConfig, BackupMemberConfig, Config};
 use crate::pipeline::source_readers::{self, ReadOnlyJournal};
 use crate::pitr::history_writer;
 use crate::recovery::cluster_sites::ClusterSites;
@@ -56,21 +56,6 @@ pub(crate) fn configured(config: &Config) -> Result<Vec<(AnyPipeline, BackupConf
     Ok(all)
 }
 
-/// Returns the threshold with which a backup judges the changes itself, because the pipeline has no replica.
-fn own_brake(pipeline: &AnyPipeline) -> Option<DeletionThreshold> {
-    match &pipeline.dst {
-        None => pipeline.brake,
-        Some(dst) => {
-            (dst.is_topic() && dst.layout() == DataLayout::Cluster).then(DeletionThreshold::default)
-        }
-    }
-}
-
-/// Returns the threshold with which the changes are judged before they are shipped.
-fn threshold(pipeline: &AnyPipeline) -> Option<DeletionThreshold> {
-    own_brake(pipeline).or(pipeline.brake)
-}
-
 fn resumed(local: &StateDir) -> Option<Timestamp> {
     local.state().resumed
 }
@@ -81,7 +66,7 @@ pub(crate) async fn pending(
     pipeline: &AnyPipeline,
     log: &ReadOnlyJournal,
 ) -> Result<Option<BrakeHold>> {
-    let Some(threshold) = pipeline.backup.as_ref().and(own_brake(pipeline)) else {
+    let Some(threshold) = pipeline.backup.as_ref().and(pipeline.backup_brake()) else {
         return Ok(None);
     };
     let rules = damage_scanner::rules_of(pipeline, threshold)?;
@@ -100,7 +85,7 @@ pub(crate) async fn unaccepted(
     config: &Config,
     pipeline: &AnyPipeline,
 ) -> Result<Option<BrakeHold>> {
-    let (Some(backup), Some(_)) = (&pipeline.backup, own_brake(pipeline)) else {
+    let (Some(backup), Some(_)) = (&pipeline.backup, pipeline.backup_brake()) else {
         return Ok(None);
     };
 
@@ -313,7 +298,8 @@ async fn take_snapshot(
     uploader: &mut BackupUploader,
 ) -> Result<OnDemandBackup> {
     let mut source = config.open_source(primary)?;
-    let census = threshold(primary)
+    let census = primary
+        .brake_threshold()
         .map(|threshold| damage_scanner::rules_of(primary, threshold).map(SnapshotItemCounter::new))
         .transpose()?;
     if let Some(census) = &census {

@@ -315,6 +315,22 @@ impl PipelineConfig {
     }
 }
 
+impl AnyPipeline {
+    /// Returns the threshold with which a backup judges the changes itself, because the pipeline has no replica.
+    pub(crate) fn backup_brake(&self) -> Option<DeletionThreshold> {
+        match &self.dst {
+            None => self.brake,
+            Some(dst) => (dst.is_topic() && dst.layout() == DataLayout::Cluster)
+                .then(DeletionThreshold::default),
+        }
+    }
+
+    /// Returns the threshold with which the changes are judged before they are shipped.
+    pub(crate) fn brake_threshold(&self) -> Option<DeletionThreshold> {
+        self.backup_brake().or(self.brake)
+    }
+}
+
 impl<D: DestinationSettingsField> PipelineConfig<D> {
     /// Returns the same pipeline with another destination.
     pub(crate) fn with_dst<E>(self, dst: E) -> PipelineConfig<E> {

@@ -169,7 +169,13 @@ pub(crate) fn reader(
     let is_vital =
         (pipeline.src.layout() == DataLayout::Cluster).then_some(item_classes::is_authority as _);
     let items = items(&*pipeline.src)?;
-    let other_captures = if pipeline.src.traits().merges_backlog {
+    // Only a brake dates a disaster, so without one a gap would cost a snapshot for nothing.
+    let has_brake = config
+        .sources()
+        .filter(|other| other.reader == pipeline.reader)
+        .chain([pipeline.clone()])
+        .any(|other| other.brake_threshold().is_some());
+    let other_captures = if has_brake && pipeline.src.traits().merges_backlog {
         Some(Box::new(SharedCopies::open(config, pipeline)?) as _)
     } else {
         None
