@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use driftless_core::error::{Error, Result};
+use driftless_core::failpoint;
 use driftless_core::model::{
     ChangeBatch, ChangePositionScheme, Checkpoint, PartitionId, Position, UnixMicros,
 };
@@ -174,6 +175,21 @@ impl<'r> BackupLogSearch<'r> {
                 self.read_from(number).await?;
             }
         }
+        Ok(())
+    }
+
+    /// Lists the parts of the planned snapshot again, if some are missing. The log is read after the parts are listed, so
+    /// a writer may have completed that snapshot in between.
+    async fn list_new_parts(&mut self) -> Result<()> {
+        let Some(BackupDownloadPlan { snapshot, .. }) = self.catalog.plan(self.window) else {
+            return Ok(());
+        };
+        if (0..snapshot.parts).all(|index| self.part(snapshot, index).is_some()) {
+            return Ok(());
+        }
+
+        let listed = self.repository.parts().await?.remove_entry(&snapshot.name);
+        self.parts.extend(listed);
         Ok(())
     }
 
@@ -501,8 +517,10 @@ impl BackupRepository {
         let mut search = BackupLogSearch::new(self, window).await?;
         search.catalog.timeline = timeline;
         search.fit = fit;
+        failpoint::reach("backup-parts-listed");
         loop {
             search.read().await?;
+            search.list_new_parts().await?;
             if fit != RestoreWindowTolerance::Exact {
                 search.window.since = window.since.and(window.since.max(search.earliest()));
             }

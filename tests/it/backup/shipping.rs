@@ -764,3 +764,22 @@ fn an_undo_from_a_backup_alone_sees_the_latest_change_or_is_refused() {
     running.kill();
     assert_says(&undo(), 2, &["the backup ends at"]);
 }
+
+#[test]
+fn a_snapshot_that_is_completed_during_a_restore_is_not_called_damaged() {
+    let case = BackupFixture::new("overtaken", "sqlite", None, "");
+    let site = &case.site;
+    case.back_up();
+
+    let copy = site.folder().join("copy");
+    let to = format!("sqlite://{}", copy.display());
+    let restore = site.command("restore", &["--identity", "identity", "--to", &to]);
+    let restoring = site.spawn_until(restore, "backup-parts-listed", 1);
+
+    case.source.set("/apps/later", "{}");
+    case.back_up();
+    restoring.thaw();
+
+    assert!(restoring.ended(PATIENCE).success(), "{}", site.log());
+    case.source.assert_in(&RouteSide::sqlite(&copy, None));
+}
