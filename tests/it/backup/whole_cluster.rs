@@ -6,6 +6,7 @@ use driftless_testkit::audit::{AuditBackend, TestAuditLog, events};
 use driftless_testkit::lossy_link::{LossyLink, UploadFault};
 use driftless_testkit::program::TestSite;
 use driftless_testkit::s3::{self, S3Server};
+use driftless_testkit::test_size::long;
 use driftless_testkit::until::PATIENCE;
 use jiff::Timestamp;
 
@@ -156,7 +157,13 @@ fn a_renamed_pipeline_is_restored_under_both_names() {
 #[test]
 fn a_broken_upload_fails_neither_a_backup_nor_a_restore() {
     let s3 = S3Server::start();
-    for (index, fault) in UploadFault::ALL.into_iter().enumerate() {
+    let faults: &[UploadFault] = if long() {
+        &UploadFault::ALL
+    } else {
+        &[UploadFault::ResetAfterArrival]
+    };
+
+    for (index, &fault) in faults.iter().enumerate() {
         let link = LossyLink::to(s3.port, fault);
         let bucket = format!("backup-{index}");
         s3.create(&bucket);
