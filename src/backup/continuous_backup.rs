@@ -1,4 +1,4 @@
-//! Ships a pipeline's journal while the pipeline runs. No error of a backup ends or delays the pipeline.
+//! Ships a pipeline's journal while the pipeline runs. No error in shipping ends or delays the pipeline.
 
 use std::sync::Arc;
 use std::time::Duration;

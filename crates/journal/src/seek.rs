@@ -353,9 +353,11 @@ pub fn snapshots(
         .collect())
 }
 
-/// Two equivalent positions of a partition: the source committed nothing between them. The journal recorded the earlier
-/// position, and a consumer's checkpoint has the later position. The fields are: partition, the journal's position, the
-/// consumer's position.
+/// Two positions of a partition with no resume point between them. The journal recorded the earlier position, and a
+/// consumer's checkpoint has the later position. The fields are: partition, the journal's position, the consumer's
+/// position.
+///
+/// They are equivalent, unless the source gives several commits as one transaction. Then the later lies within it.
 pub type PositionAlias = (PartitionId, Position, Position);
 
 /// Returns a [`PositionAlias`] for each position in `from` that the journal lacks. This happens if the consumer once

@@ -120,8 +120,7 @@ impl JournalFollower {
         // The capture could not ask this destination at its start, and its backlog has what that had got already.
         if relay.settings.other_captures.is_some() && !follower.aliases.is_empty() {
             return Err(Error::position_lost(format!(
-                "cannot read the journal from {from}: another machine has reached that position, and this journal has \
-                 the changes around it only as one"
+                "cannot read the journal from {from}: it has the changes around that position only as one"
             )));
         }
         let catch_up = opened(follower.start_seek().await)?;
