@@ -12,10 +12,11 @@ pub(crate) mod extra_file_backup;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use driftless_backup::{
-    BackedUpBrakeState, BackupContentKind, BackupOriginPipeline, BackupUploader,
-    CompleteBackupSnapshot, ProductionSourceEvidence,
+    BackedUpBrakeState, BackupContentKind, BackupEntryManifest, BackupOriginPipeline,
+    BackupRepository, BackupUploader, CompleteBackupSnapshot, ProductionSourceEvidence,
 };
 use driftless_core::error::{Error, Result};
 use driftless_core::failpoint;
@@ -37,6 +38,15 @@ use crate::recovery::cluster_sites::ClusterSites;
 use crate::recovery::observe::ClusterView;
 use crate::recovery::replication_direction;
 use crate::state_dir::{StateDir, unusable};
+
+/// Returns the newest entry of a backup, if it has one and answers within `limit`.
+pub(crate) async fn newest_entry_within(
+    repository: &BackupRepository,
+    limit: Duration,
+) -> Option<BackupEntryManifest> {
+    let asked = tokio::time::timeout(limit, Box::pin(repository.head())).await;
+    asked.ok()?.ok()?
+}
 
 /// Returns the pipelines that have a backup.
 ///

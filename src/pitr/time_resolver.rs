@@ -20,6 +20,7 @@ use driftless_lifecycle::{Timeline, TimelineName, TimelineSpan, TimelineTree};
 use jiff::Timestamp;
 use tokio::time::timeout;
 
+use crate::backup::newest_entry_within;
 use crate::backup::{backup_history, writers};
 use crate::config::{AnyPipeline, BackupConfig, Config, PipelineConfig};
 use crate::pipeline::control_socket::{self, LocalProcessState};
@@ -482,9 +483,7 @@ pub(crate) async fn newest_backup_entry(
         return Ok(None);
     };
 
-    let repository = backup.open()?;
-    let asked = timeout(config.timing.limits.answer, Box::pin(repository.head())).await;
-    Ok(asked.ok().and_then(Result::ok).flatten())
+    Ok(newest_entry_within(&backup.open()?, config.timing.limits.answer).await)
 }
 
 /// Adds to an `error` about the journal of `reader` that there is a backup, if there is one.

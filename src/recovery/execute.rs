@@ -188,8 +188,7 @@ impl ClusterSites {
 
     /// Returns who has last claimed the pipeline that writes to `site`.
     pub(crate) async fn pipeline_owner(&self, site: ConfiguredSite) -> Result<Option<OwnerId>> {
-        let backend = self.backend(site)?;
-        let record = backend.endpoint.sink.inspect(&backend.pipelines[0]).await?;
+        let record = self.pipeline_record(site).await?;
         Ok(record.map(|record| record.owner))
     }
 

@@ -9,7 +9,7 @@ use driftless_core::control_record::{self, ControlRecord};
 use driftless_core::convert::ItemCodec;
 use driftless_core::endpoint::OpenedSink;
 use driftless_core::error::{Error, ErrorKind, Result};
-use driftless_core::model::{BrakeHold, Checkpoint, DetectedDamage, OwnerId};
+use driftless_core::model::{BrakeHold, Checkpoint, DetectedDamage, OwnerId, PipelineRecord};
 use driftless_core::page_reader::any_row;
 use driftless_core::row_store::RowStore;
 use driftless_lifecycle::{
@@ -217,11 +217,19 @@ impl ClusterSites {
     /// Returns the source's position that the replica has reached, if it answers and has one.
     pub(crate) async fn replica_position(&self) -> Option<Checkpoint> {
         let site = self.cached_direction().source.other();
-        let backend = self.backends[site].as_ref()?;
 
-        let asking = backend.endpoint.sink.inspect(&backend.pipelines[0]);
+        let asking = self.pipeline_record(site);
         let record = tokio::time::timeout(self.timing.limits.answer, asking).await;
         Some(record.ok()?.ok()??.frontier())
+    }
+
+    /// Returns the record that `site` has of the pipeline that writes its state.
+    pub(super) async fn pipeline_record(
+        &self,
+        site: ConfiguredSite,
+    ) -> Result<Option<PipelineRecord>> {
+        let backend = self.backend(site)?;
+        backend.endpoint.sink.inspect(&backend.pipelines[0]).await
     }
 
     /// Asks the sites `asked`, and waits as long as their backends do.
