@@ -16,6 +16,7 @@ rm -rf "$work"
 mkdir -p "$work/tree" "$work/target" "$work/log"
 git ls-files -z --cached --others --exclude-standard | xargs -0 cp -a --parents -t "$work/tree"
 cp -a "$target/debug" "$work/target"
+ln -s "$target/fixtures" "$work/target/fixtures"
 cd "$work/tree"
 git init --quiet
 export CARGO_TARGET_DIR=$work/target
