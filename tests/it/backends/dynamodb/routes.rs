@@ -9,7 +9,7 @@ use driftless_testkit::boto::{DynamoServer, own};
 use driftless_testkit::etcd::{self, EtcdRelease};
 use driftless_testkit::postgres;
 use driftless_testkit::program::TestSite;
-use driftless_testkit::teleport::items;
+use driftless_testkit::teleport::{TeleportItem, items};
 use driftless_testkit::test_size::{figure, pick};
 use parking_lot::Mutex;
 use serde_json::Value;
@@ -19,11 +19,14 @@ use crate::support::output::assert_says;
 use crate::support::route_side::RouteSide;
 
 const PATIENCE: Duration = Duration::from_secs(300);
+/// After each restart, the keys of etcd that have a lease are written again. DynamoDB Local reads all records of a
+/// table's stream for each write, so with 20 000 such keys it soon takes fewer changes than the writer makes.
+const MAX_LEASED_KEYS: usize = 1_000;
 
 #[test]
 #[ignore = "make test-long"]
 fn dynamodb_to_dynamodb_and_back() {
-    route("dynamodb", |server| {
+    route("dynamodb", &source_items(), |server| {
         RouteSide::dynamo(server, "middle", None)
     });
 }
@@ -32,7 +35,7 @@ fn dynamodb_to_dynamodb_and_back() {
 #[ignore = "make test-long"]
 fn dynamodb_to_sqlite_and_back() {
     let folder = tempfile::tempdir().unwrap();
-    route("sqlite", |_| {
+    route("sqlite", &source_items(), |_| {
         RouteSide::sqlite(&folder.path().join("middle"), None)
     });
 }
@@ -40,7 +43,7 @@ fn dynamodb_to_sqlite_and_back() {
 #[test]
 #[ignore = "make test-long"]
 fn dynamodb_to_postgresql_and_back() {
-    route("postgresql", |_| {
+    route("postgresql", &source_items(), |_| {
         RouteSide::pg(postgres::primary(), "ddb_middle", None)
     });
 }
@@ -50,18 +53,33 @@ fn dynamodb_to_postgresql_and_back() {
 fn dynamodb_to_etcd_and_back() {
     // A separate cluster, so that its compactions do not affect other tests.
     let server = etcd::own("ddb-middle", EtcdRelease::New, &[]);
-    route("etcd", |_| RouteSide::etcd(server, "middle"));
+
+    let mut all = source_items();
+    let expiring = all.iter_mut().filter(|item| item.expires.is_some());
+    for item in expiring.skip(MAX_LEASED_KEYS) {
+        item.expires = None;
+    }
+
+    route("etcd", &all, |_| RouteSide::etcd(server, "middle"));
     server.kill();
 }
 
-fn route(name: &str, middle: impl FnOnce(&'static DynamoServer) -> RouteSide) {
+fn source_items() -> Vec<TeleportItem> {
+    items(pick(600, 100_000))
+}
+
+fn route(
+    name: &str,
+    all: &[TeleportItem],
+    middle: impl FnOnce(&'static DynamoServer) -> RouteSide,
+) {
     // The writer keeps its pace whatever the destination takes. Four emulators on two cores take less than that, and
     // then each kill leaves a larger backlog than the one before.
     static ONE_EMULATOR: Mutex<()> = Mutex::new(());
     let _turn = ONE_EMULATOR.lock();
     let begun = Instant::now();
     let server = own();
-    let source = RouteSide::dynamo(server, "first", Some(&items(pick(600, 100_000))));
+    let source = RouteSide::dynamo(server, "first", Some(all));
     let middle = middle(server);
     let last = RouteSide::dynamo(server, "last", None);
     let often = KillsByPhase {
