@@ -314,3 +314,42 @@ fn a_replica_that_a_resync_has_held_gets_the_newer_locks_of_the_journal() {
         std::fs::remove_dir_all(&all.a.folder).unwrap();
     });
 }
+
+#[test]
+fn a_pod_without_a_journal_takes_the_newer_locks_from_the_source_alone() {
+    let (all, running) = held_after_a_clone("resync-new-pod");
+    all.a.put(&item("/locks/late", &json!({"kind": "lock"})));
+    assert!(running.stop(PATIENCE).success());
+
+    let promoted = all.new_pod().run("promote", &["--source-lost"]);
+    assert_says(&promoted, 0, &["lock/late"]);
+    assert!(installation::has(&all.b, "/locks/late"));
+
+    let said = promoted.stdout + &promoted.stderr;
+    assert!(!said.contains("may be missing"), "{said}");
+}
+
+#[test]
+fn a_journal_that_ends_before_the_hold_has_no_newer_locks() {
+    let all = Installation::new("resync-old-journal");
+    all.a.put(&item("/locks/lifted", &json!({"kind": "lock"})));
+    assert!(all.run().stop(PATIENCE).success());
+
+    let other = all.new_pod();
+    let running = installation::run_until_snapshot(&other);
+    all.a.delete("/locks/lifted");
+    other.until_caught_up(PATIENCE);
+    assert!(running.stop(PATIENCE).success());
+
+    // Without the log, only a resync finds the damage.
+    installation::purge(&all.a, "/roles/");
+    all.a.run("delete from events;");
+    let running = other.start("run", &[]);
+    held(&other);
+    assert!(running.stop(PATIENCE).success());
+
+    all.pod.timing("takeover=1s,owner_watch=200ms");
+    all.pod.done("promote", &["--source-lost"]);
+    assert!(!installation::has(&all.b, "/locks/lifted"));
+    assert_eq!(installation::roles(&all.b), installation::ROLES);
+}
