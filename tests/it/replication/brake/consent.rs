@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use driftless_testkit::postgres;
-use driftless_testkit::program::{RunningProgram, TestSite};
+use driftless_testkit::program::{CommandOutput, RunningProgram, TestSite};
 use driftless_testkit::teleport::{PgDb, SqliteDb};
 use driftless_testkit::until::PATIENCE;
 use serde_json::json;
@@ -283,14 +283,16 @@ fn a_dump_that_was_loaded_into_the_same_table_does_not_overwrite_its_clone() {
     site.done("clone", &[]);
 }
 
-/// Promotes a replica that the first `run` after a `clone` has kept, with a newer lock at the source.
-fn assert_keeps_newer_lock(name: &str, before_promotion: impl Fn(&Installation, RunningProgram)) {
+/// Lets `promote` promote a replica that the first `run` after a `clone` has kept, with a newer lock at the source.
+fn assert_keeps_newer_lock(
+    name: &str,
+    promote: impl Fn(&Installation, RunningProgram) -> CommandOutput,
+) {
     let (all, running) = held_after_a_clone(name);
     all.a.put(&item("/locks/late", &json!({"kind": "lock"})));
     installation::put(&all.a, "/web/late");
-    before_promotion(&all, running);
 
-    let promoted = all.pod.run("promote", &["--source-lost"]);
+    let promoted = promote(&all, running);
     assert_says(&promoted, 0, &["lock/late"]);
     assert!(installation::has(&all.b, "/locks/late"));
     assert!(!installation::has(&all.b, "/web/late"));
@@ -299,8 +301,9 @@ fn assert_keeps_newer_lock(name: &str, before_promotion: impl Fn(&Installation, 
 
 #[test]
 fn a_replica_that_a_resync_has_held_gets_the_newer_locks_of_the_source() {
-    assert_keeps_newer_lock("resync-locks", |_, running| {
+    assert_keeps_newer_lock("resync-locks", |all, running| {
         assert!(running.stop(PATIENCE).success());
+        all.pod.run("promote", &["--source-lost"])
     });
 }
 
@@ -312,21 +315,20 @@ fn a_replica_that_a_resync_has_held_gets_the_newer_locks_of_the_journal() {
         });
         assert!(running.stop(PATIENCE).success());
         std::fs::remove_dir_all(&all.a.folder).unwrap();
+        all.pod.run("promote", &["--source-lost"])
     });
 }
 
 #[test]
 fn a_pod_without_a_journal_takes_the_newer_locks_from_the_source_alone() {
-    let (all, running) = held_after_a_clone("resync-new-pod");
-    all.a.put(&item("/locks/late", &json!({"kind": "lock"})));
-    assert!(running.stop(PATIENCE).success());
+    assert_keeps_newer_lock("resync-new-pod", |all, running| {
+        assert!(running.stop(PATIENCE).success());
+        let promoted = all.new_pod().run("promote", &["--source-lost"]);
 
-    let promoted = all.new_pod().run("promote", &["--source-lost"]);
-    assert_says(&promoted, 0, &["lock/late"]);
-    assert!(installation::has(&all.b, "/locks/late"));
-
-    let said = promoted.stdout + &promoted.stderr;
-    assert!(!said.contains("may be missing"), "{said}");
+        let said = format!("{}{}", promoted.stdout, promoted.stderr);
+        assert!(!said.contains("may be missing"), "{said}");
+        promoted
+    });
 }
 
 #[test]
