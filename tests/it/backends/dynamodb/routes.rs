@@ -5,28 +5,29 @@
 
 use std::time::{Duration, Instant};
 
-use driftless_testkit::boto::{DynamoServer, own};
+use driftless_testkit::boto::{DynamoServer, own, simulated};
 use driftless_testkit::etcd::{self, EtcdRelease};
 use driftless_testkit::postgres;
 use driftless_testkit::program::TestSite;
 use driftless_testkit::teleport::{TeleportItem, items};
 use driftless_testkit::test_size::{figure, pick};
 use parking_lot::Mutex;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::support::crashes::{KillsByPhase, killed};
 use crate::support::output::assert_says;
 use crate::support::route_side::RouteSide;
 
 const PATIENCE: Duration = Duration::from_secs(300);
-/// After each restart, the keys of etcd that have a lease are written again. DynamoDB Local reads all records of a
-/// table's stream for each write, so with 20 000 such keys it soon takes fewer changes than the writer makes.
+/// etcd logs no renewal of a lease, so each restart writes all leased keys again. DynamoDB Local reads all records of a
+/// table's stream for each write, and with 20 000 such keys it soon takes fewer changes than the writer makes. So it
+/// gets this many, and the simulator gets them all.
 const MAX_LEASED_KEYS: usize = 1_000;
 
 #[test]
 #[ignore = "make test-long"]
 fn dynamodb_to_dynamodb_and_back() {
-    route("dynamodb", &source_items(), |server| {
+    route("dynamodb", own, &source_items(), |server| {
         RouteSide::dynamo(server, "middle", None)
     });
 }
@@ -35,7 +36,7 @@ fn dynamodb_to_dynamodb_and_back() {
 #[ignore = "make test-long"]
 fn dynamodb_to_sqlite_and_back() {
     let folder = tempfile::tempdir().unwrap();
-    route("sqlite", &source_items(), |_| {
+    route("sqlite", own, &source_items(), |_| {
         RouteSide::sqlite(&folder.path().join("middle"), None)
     });
 }
@@ -43,7 +44,7 @@ fn dynamodb_to_sqlite_and_back() {
 #[test]
 #[ignore = "make test-long"]
 fn dynamodb_to_postgresql_and_back() {
-    route("postgresql", &source_items(), |_| {
+    route("postgresql", own, &source_items(), |_| {
         RouteSide::pg(postgres::primary(), "ddb_middle", None)
     });
 }
@@ -60,7 +61,19 @@ fn dynamodb_to_etcd_and_back() {
         item.expires = None;
     }
 
-    route("etcd", &all, |_| RouteSide::etcd(server, "middle"));
+    route("etcd", own, &all, |_| RouteSide::etcd(server, "middle"));
+    server.kill();
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn the_simulator_to_etcd_and_back_with_all_leases() {
+    let server = etcd::own("ddb-leases", EtcdRelease::New, &[]);
+    let simulator = || simulated(&json!({}));
+
+    route("etcd-all-leases", simulator, &source_items(), |_| {
+        RouteSide::etcd(server, "middle")
+    });
     server.kill();
 }
 
@@ -70,6 +83,7 @@ fn source_items() -> Vec<TeleportItem> {
 
 fn route(
     name: &str,
+    start_server: fn() -> &'static DynamoServer,
     all: &[TeleportItem],
     middle: impl FnOnce(&'static DynamoServer) -> RouteSide,
 ) {
@@ -78,7 +92,7 @@ fn route(
     static ONE_EMULATOR: Mutex<()> = Mutex::new(());
     let _turn = ONE_EMULATOR.lock();
     let begun = Instant::now();
-    let server = own();
+    let server = start_server();
     let source = RouteSide::dynamo(server, "first", Some(all));
     let middle = middle(server);
     let last = RouteSide::dynamo(server, "last", None);
