@@ -45,18 +45,13 @@ fn hand_over(all: &Installation, until_safe: fn(&TestSite)) -> String {
     good
 }
 
-/// Starts `run` on a damaged source, and waits until its log has one of the `signs`.
-fn run_until(pod: &TestSite, signs: &[&str]) -> RunningProgram {
+/// Starts `run` on a damaged source, and waits until its log has `sign` so many `times`.
+fn run_until(pod: &TestSite, sign: &str, times: usize) -> RunningProgram {
     let running = pod.start("run", &[]);
     pod.wait("the pod has read the source", PATIENCE, || {
-        let log = &pod.log()[running.log_start..];
-        signs.iter().any(|sign| log.contains(sign))
+        pod.log()[running.log_start..].matches(sign).count() >= times
     });
     running
-}
-
-fn run_until_backup_is_tried(pod: &TestSite) -> RunningProgram {
-    run_until(pod, &["the backup follows", "the backup needs attention"])
 }
 
 /// Waits until the first pod's journal has all that the source has now.
@@ -106,7 +101,8 @@ fn a_pod_that_returns_after_a_wipe_does_not_set_the_backup_back() {
     let good = hand_over(&all, until_backed_up);
     purge(&all.a, "/");
 
-    let _running = run_until_backup_is_tried(&all.pod);
+    // A backup that has nothing to ship logs nothing. But it has its turn before the stopped pipeline is tried again.
+    let _running = run_until(&all.pod, "without the replica", 2);
     assert_backup_has_last_good_state(&all, &good);
 }
 
@@ -117,7 +113,7 @@ fn a_pod_without_a_replica_that_returns_after_a_purge_does_not_set_the_backup_ba
     let good = hand_over(&all, until_backed_up);
     purge(&all.a, "/roles/");
 
-    let _running = run_until_backup_is_tried(&all.pod);
+    let _running = run_until(&all.pod, "the backup needs attention", 1);
     assert_backup_has_last_good_state(&all, &good);
 }
 
@@ -128,7 +124,7 @@ fn a_pod_that_returns_after_a_wipe_does_not_set_the_replica_back() {
     hand_over(&all, until_replicated);
     purge(&all.a, "/");
 
-    let _running = run_until(&all.pod, &["without the replica"]);
+    let _running = run_until(&all.pod, "without the replica", 1);
     until_captured(&all);
 
     all.pod.done("promote", &["--source-lost"]);
@@ -144,7 +140,7 @@ fn a_pod_that_returns_while_the_replica_is_away_does_not_set_it_back() {
 
     let away = SqliteLockHolder::by_another_process(&all.b.file(), "begin exclusive");
     all.pod.timing("answer=1s");
-    let _running = run_until(&all.pod, &["without the replica"]);
+    let _running = run_until(&all.pod, "without the replica", 1);
     until_captured(&all);
     drop(away);
     held(&all.pod);
