@@ -23,9 +23,6 @@ use crate::support::output::{receipt, writes_nothing};
 use crate::support::route_side::{ClusterWorkload, RouteSide};
 
 const PATIENCE: Duration = Duration::from_secs(900);
-/// Seconds for a promotion. With a source that answers, a promotion first compares all items. So above the size of
-/// [`FULL`] its time is the speed of two scans, and this is then a goal and no bound.
-const PROMOTION_SECONDS: f64 = 30.0;
 /// The prefix of the keys that are written only once, so that no later write can hide a loss.
 const ONCE: &str = "/once/";
 const HEARTBEAT: &str = "/authservers/auth";
@@ -408,26 +405,16 @@ fn failover(
     let (median, worst) = median_and_worst(done.iter().map(|round| round.seconds));
     let (_, at_risk) = median_and_worst(done.iter().map(|round| round.at_risk));
     let checked: usize = done.iter().map(|round| round.checked).sum();
-    let planned = out.max(back);
-    let missed = if planned < PROMOTION_SECONDS {
-        ""
-    } else {
-        ", missed"
-    };
     let text = format!(
         "{from} and {to}, {count} items: {rounds} promotions, median {median:.1} s, worst {worst:.1} s; at most \
-         {at_risk:.1} s at risk; {checked} keys checked; if the source answers, {out:.1} s there and {back:.1} s back \
-         (goal {PROMOTION_SECONDS} s{missed})"
+         {at_risk:.1} s at risk; {checked} keys checked; if the source answers, {out:.1} s there and {back:.1} s back"
     );
     assert!(
         checked > 0,
         "no write was acknowledged before the time in the receipt: {text}"
     );
     figure("failover", text);
-    if full() {
-        assert!(worst < PROMOTION_SECONDS);
-        assert!(planned < PROMOTION_SECONDS || count > FULL.items);
-    }
+    assert!(!full() || worst.max(out).max(back) < 30.0);
     home.lose();
     away.lose();
 }
