@@ -5,14 +5,14 @@
 
 use std::time::{Duration, Instant};
 
-use driftless_testkit::boto::{DynamoServer, own, simulated};
+use driftless_testkit::boto::{DynamoServer, own};
 use driftless_testkit::etcd::{self, EtcdRelease};
 use driftless_testkit::postgres;
 use driftless_testkit::program::TestSite;
 use driftless_testkit::teleport::{TeleportItem, items};
 use driftless_testkit::test_size::{figure, pick};
 use parking_lot::Mutex;
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use crate::support::crashes::{KillsByPhase, killed};
 use crate::support::output::assert_says;
@@ -65,11 +65,12 @@ fn dynamodb_to_etcd_and_back() {
     server.kill();
 }
 
+// At the small size, the route above has all leases too.
+#[cfg(feature = "prove")]
 #[test]
-#[ignore = "make test-long"]
 fn the_simulator_to_etcd_and_back_with_all_leases() {
     let server = etcd::own("ddb-leases", EtcdRelease::New, &[]);
-    let simulator = || simulated(&json!({}));
+    let simulator = || driftless_testkit::boto::simulated(&serde_json::json!({}));
 
     route("etcd-all-leases", simulator, &source_items(), |_| {
         RouteSide::etcd(server, "middle")
