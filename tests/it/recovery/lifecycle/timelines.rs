@@ -622,7 +622,8 @@ fn a_pod_that_returns_after_the_damage_restores_from_the_backup() {
 /// Lets a second pod back up a good change and a disaster of a cluster without a replica, while the first is away.
 fn missed_damage_without_a_replica(name: &str) -> Installation {
     let all = Installation::backup_only(name);
-    let first = all.pod.start("run", &[]);
+    // The journal proves the end of its snapshot only once the pod has seen the source again.
+    let first = run_until_snapshot(&all.pod);
     until_shipped(&all.pod);
     assert!(first.stop(PATIENCE).success());
 
