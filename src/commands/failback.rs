@@ -386,17 +386,19 @@ async fn complete_replicas(config: &Config, routes: &[OpenPipeline]) -> Result<(
     let mut running = Config {
         pipelines: Vec::new(),
         object_pipelines: Vec::new(),
-        ..config.taking_over()
+        ..config.clone()
     };
     for route in routes {
-        if route.source.topic.is_some()
-            || !progress_probe::ObservedPipelineRecord::read(route)
-                .await?
-                .is_run_elsewhere(route, route.timing.limits.long_owner_watch())
-                .await?
-        {
-            running.pipelines.push(route.pipeline.clone());
+        if route.source.topic.is_none() {
+            let seen = progress_probe::ObservedPipelineRecord::read(route).await?;
+            let watch = route.timing.limits.long_owner_watch();
+            if seen.is_run_elsewhere(route, watch).await? {
+                continue;
+            }
+            // Only an owner that was watched is known to be gone. One that begins later keeps its copy.
+            running.permissions.takeover |= seen.record.is_some();
         }
+        running.pipelines.push(route.pipeline.clone());
     }
     for sites in ClusterSites::all(&running)? {
         sites
@@ -406,6 +408,7 @@ async fn complete_replicas(config: &Config, routes: &[OpenPipeline]) -> Result<(
             )
             .await?;
     }
+    failpoint::reach("failback-claiming");
 
     let pipelines = OpenedPipelines::open(&Arc::new(running), &[], &mut LiveStatus::new)?;
     let statuses = pipelines.statuses();

@@ -644,6 +644,26 @@ fn a_command_of_another_machine_ends_no_process() {
 }
 
 #[test]
+fn a_failback_leaves_the_copy_to_a_process_that_has_just_begun_it() {
+    let all = Installation::new("begun-meanwhile");
+    let Installation { pod, a, b, .. } = &all;
+    let other = all.new_pod();
+    other.done("clone", &[]);
+    other.done("promote", &[]);
+    put(a, "/locks/lost");
+
+    let failback = other.spawn_until(other.command("failback", &[]), "failback-claiming", 1);
+    let running = pod.start("run", &[]);
+    pod.until_caught_up(PATIENCE);
+    failback.thaw();
+
+    assert!(failback.ended(PATIENCE).success(), "{}", other.log());
+    assert!(other.log().contains("NOT ALL LISTED"), "{}", other.log());
+    replicates(pod, b, a, "/after-failback");
+    assert!(running.stop(PATIENCE).success(), "{}", pod.log());
+}
+
+#[test]
 #[ignore = "make test-long"]
 fn a_stalled_replica_does_not_keep_the_process_from_making_way() {
     let all = Installation::new("stalled");
