@@ -39,6 +39,16 @@ fn no_configuration_writes(site: &TestSite, name: &str, there: &str) {
     }
 }
 
+/// Waits until the process has saved up to when the replica is complete. Its status says so up to a tick earlier.
+fn until_noted_complete(site: &TestSite, pipeline: &str) {
+    let progress = site
+        .folder()
+        .join(format!("state/{pipeline}/progress.json"));
+    site.wait("the note that the replica is complete", PATIENCE, || {
+        std::fs::read_to_string(&progress).is_ok_and(|text| !text.contains(r#""complete":null"#))
+    });
+}
+
 /// Copies a cluster into `dst`, loses the source, promotes the copy, and tries to harm it. Then goes back into the old
 /// store, and home again.
 fn there_and_back(name: &str, sink: &TestDestination) {
@@ -142,12 +152,7 @@ fn there_and_back(name: &str, sink: &TestDestination) {
         "{saved}"
     );
     // Only the takeover of the old store saves items.
-    let complete = home
-        .folder()
-        .join(format!("state/{name}-back/progress.json"));
-    home.wait("the note that the replica is complete", PATIENCE, || {
-        std::fs::read_to_string(&complete).is_ok_and(|text| !text.contains(r#""complete":null"#))
-    });
+    until_noted_complete(&home, &format!("{name}-back"));
     source.put(&item("/roles/later", &json!("planted-later")));
     assert_eq!(home.done("verify", &["--repair"])["repaired"], 1);
     assert_eq!(std::fs::read_to_string(&replaced).unwrap(), saved);
@@ -164,6 +169,7 @@ fn there_and_back(name: &str, sink: &TestDestination) {
     let running = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
     assert!(sink.has("/home"));
+    until_noted_complete(&site, name);
     // The mark of the first promotion has ended, also while the source cannot say so.
     std::fs::rename(folder.path().join("src"), &away).unwrap();
     assert_eq!(site.run("gate", &[]).code, Some(1));
