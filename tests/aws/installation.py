@@ -96,6 +96,8 @@ class OnMoto(Installation):
         super().setUp()
         self.cloud = Cloud(self)
         self.client = self.cloud.client
+        # Written once: a running process reads it at each login, and would find it empty during a second write.
+        self.token = self.write("token", "planted-token")
 
         self.create_cluster(DeletionProtectionEnabled=True, SSESpecification={"Enabled": True, "SSEType": "KMS"})
         self.client("dynamodb", FIRST).update_continuous_backups(
@@ -157,4 +159,4 @@ class OnMoto(Installation):
     def pod(self, role):
         """Returns the variables that IRSA gives to a pod."""
         return {"AWS_ROLE_ARN": f"arn:aws:iam::{OURS}:role/standby-{role}", "AWS_REGION": STANDBY,
-                "AWS_WEB_IDENTITY_TOKEN_FILE": self.write("token", "planted-token")}
+                "AWS_WEB_IDENTITY_TOKEN_FILE": self.token}

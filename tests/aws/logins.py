@@ -97,5 +97,5 @@ sso_start_url = https://acme.example.com/start
 
     def test_azure_is_asked_through_the_proxy(self):
         self.connect("azure", AZURE_TENANT_ID="tenant", AZURE_CLIENT_ID="client",
-                     AZURE_FEDERATED_TOKEN_FILE=self.write("token", "planted-token"))
+                     AZURE_FEDERATED_TOKEN_FILE=self.token)
         until("the proxy is asked", lambda: "login.microsoftonline.com" in self.cloud.hosts)
