@@ -388,6 +388,7 @@ async fn complete_replicas(config: &Config, routes: &[OpenPipeline]) -> Result<(
         object_pipelines: Vec::new(),
         ..config.clone()
     };
+    let mut abandoned = Vec::new();
     for route in routes {
         if route.source.topic.is_none() {
             let seen = progress_probe::ObservedPipelineRecord::read(route).await?;
@@ -396,7 +397,9 @@ async fn complete_replicas(config: &Config, routes: &[OpenPipeline]) -> Result<(
                 continue;
             }
             // Only an owner that was watched is known to be gone. One that begins later keeps its copy.
-            running.permissions.takeover |= seen.record.is_some();
+            if seen.of_other_owner(route).is_some() {
+                abandoned.push(&route.pipeline.name);
+            }
         }
         running.pipelines.push(route.pipeline.clone());
     }
@@ -410,7 +413,10 @@ async fn complete_replicas(config: &Config, routes: &[OpenPipeline]) -> Result<(
     }
     failpoint::reach("failback-claiming");
 
-    let pipelines = OpenedPipelines::open(&Arc::new(running), &[], &mut LiveStatus::new)?;
+    let mut pipelines = OpenedPipelines::open(&Arc::new(running), &[], &mut LiveStatus::new)?;
+    for name in abandoned {
+        pipelines.take_over(name);
+    }
     let statuses = pipelines.statuses();
     // The records may be those of an earlier run, so the pipelines of this process must agree.
     let all_agree = || {

@@ -378,6 +378,17 @@ impl OpenedPipelines {
         }
     }
 
+    /// Lets the pipeline `name` claim its replica without waiting for the owner's silence.
+    pub(crate) fn take_over(&mut self, name: &str) {
+        for job in &mut self.jobs {
+            if let PipelineKind::Rows(route) = &mut job.sides
+                && route.pipeline.name == name
+            {
+                route.takes_over = true;
+            }
+        }
+    }
+
     /// Returns the status of each pipeline.
     pub(crate) fn statuses(&self) -> Vec<LiveStatus> {
         self.jobs.iter().map(|job| job.status.clone()).collect()
@@ -651,7 +662,7 @@ async fn run_pipeline(
             status.clone(),
             halt.clone(),
         );
-        pipeline.settings.permissions.takeover |= is_led;
+        pipeline.settings.permissions.takeover |= is_led || route.takes_over;
         let running = Box::pin(compatibility::with_warnings(
             route,
             &status,

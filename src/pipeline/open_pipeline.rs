@@ -53,6 +53,8 @@ pub(crate) struct OpenPipeline {
     pub permit: DestinationWritePermit,
     /// Whether a copy may end the promotion of its destination.
     pub overwrites_primary: bool,
+    /// Whether it claims the pipeline without waiting for the owner's silence.
+    pub takes_over: bool,
     /// The source's rows, unfiltered. If the source is a topic, this store has only the auth servers' heartbeats, from
     /// all partitions. `None` if the source is a past state from a journal.
     pub whole_source: Option<Arc<dyn RowStore>>,
@@ -273,6 +275,7 @@ impl OpenPipeline {
             local: StateDir::new(&config.state_dir, &pipeline.name),
             permit: DestinationWritePermit::NoPrimary(sink.clone().into()),
             overwrites_primary: config.permissions.overwrite_live_cluster,
+            takes_over: false,
             source,
             sink,
             whole_source: None,

@@ -65,6 +65,14 @@ impl ObservedPipelineRecord {
         })
     }
 
+    /// Returns the record, unless this machine is its owner.
+    pub(crate) fn of_other_owner(&self, route: &OpenPipeline) -> Option<&PipelineRecord> {
+        let ours = pipeline_ownership::peek(&route.local);
+        self.record
+            .as_ref()
+            .filter(|record| ours.as_ref() != Some(&record.owner))
+    }
+
     /// Returns whether a process on another machine runs the pipeline, by watching the record for changes until `watch`
     /// after it was read. So a wait for a silent source in between counts. To detect a process on this machine, ask its
     /// control socket first.
@@ -73,12 +81,7 @@ impl ObservedPipelineRecord {
         route: &OpenPipeline,
         watch: Duration,
     ) -> Result<bool> {
-        let ours = pipeline_ownership::peek(&route.local);
-        let Some(record) = self
-            .record
-            .as_ref()
-            .filter(|record| ours.as_ref() != Some(&record.owner))
-        else {
+        let Some(record) = self.of_other_owner(route) else {
             return Ok(false);
         };
         loop {

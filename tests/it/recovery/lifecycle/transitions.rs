@@ -8,7 +8,7 @@ use driftless_testkit::program::{TestSite, get};
 use driftless_testkit::sqlite::SqliteLockHolder;
 use driftless_testkit::teleport::{SqliteDb, assert_same, now_us};
 use driftless_testkit::until::PATIENCE;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::support::backup::until_shipped;
 use crate::support::brake::held;
@@ -643,24 +643,74 @@ fn a_command_of_another_machine_ends_no_process() {
     assert!(running.stop(PATIENCE).success(), "{}", pod.log());
 }
 
+/// Lets a new pod begin the copy of `state` just before a failback on `machine` claims it. Fails unless that pod keeps
+/// the copy, and the failback says that it cannot list all that was replaced.
+fn leaves_the_copy_to_a_new_pod(all: &Installation, machine: &TestSite) {
+    let command = machine.command("failback", &["--json"]);
+    let failback = machine.spawn_until(command, "failback-claiming", 1);
+    let log_start = failback.log_start;
+
+    let pod = all.new_pod();
+    let running = pod.start("run", &["-p", "state"]);
+    pod.until_caught_up(PATIENCE);
+    failback.thaw();
+    assert!(failback.ended(PATIENCE).success(), "{}", machine.log());
+
+    let log = &machine.log()[log_start..];
+    let report = log
+        .lines()
+        .filter_map(|line| serde_json::from_str::<Value>(line).ok())
+        .find(|report| report["pipeline"] == "state");
+    assert_eq!(report.unwrap()["partly_elsewhere"], true, "{log}");
+
+    replicates(&pod, &all.b, &all.a, "/after-failback");
+    assert!(running.stop(PATIENCE).success(), "{}", pod.log());
+}
+
 #[test]
 fn a_failback_leaves_the_copy_to_a_process_that_has_just_begun_it() {
     let all = Installation::new("begun-meanwhile");
-    let Installation { pod, a, b, .. } = &all;
-    let other = all.new_pod();
-    other.done("clone", &[]);
-    other.done("promote", &[]);
-    put(a, "/locks/lost");
+    let machine = all.new_pod();
+    machine.done("clone", &[]);
+    machine.done("promote", &[]);
 
-    let failback = other.spawn_until(other.command("failback", &[]), "failback-claiming", 1);
-    let running = pod.start("run", &[]);
-    pod.until_caught_up(PATIENCE);
-    failback.thaw();
+    leaves_the_copy_to_a_new_pod(&all, &machine);
+}
 
-    assert!(failback.ended(PATIENCE).success(), "{}", other.log());
-    assert!(other.log().contains("NOT ALL LISTED"), "{}", other.log());
-    replicates(pod, b, a, "/after-failback");
-    assert!(running.stop(PATIENCE).success(), "{}", pod.log());
+#[test]
+#[ignore = "make test-long"]
+fn a_repeated_failback_leaves_the_copy_to_a_process_that_has_taken_over() {
+    let all = Installation::new("taken-meanwhile");
+    let machine = all.new_pod();
+    machine.done("clone", &[]);
+    machine.done("promote", &[]);
+    put(&all.b, "/after-promotion");
+    machine
+        .spawn_until(machine.command("failback", &[]), "commit-landed", 1)
+        .kill();
+
+    leaves_the_copy_to_a_new_pod(&all, &machine);
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn a_failback_takes_over_only_the_cluster_whose_owner_is_gone() {
+    let other = Installation::new("ownerless");
+    let all = Installation::new("one-of-two").with(&format!(
+        "- {{ name: other, src: {}, dst: {} }}\n",
+        other.a.yaml(),
+        other.b.yaml()
+    ));
+    let machine = all.new_pod();
+    for cluster in ["state", "other"] {
+        machine.done("clone", &["-p", cluster]);
+        machine.done("promote", &["-p", cluster]);
+    }
+    all.pod.done("failback", &["-p", "other"]);
+    put(&other.b, "/after-its-owner");
+
+    leaves_the_copy_to_a_new_pod(&all, &machine);
+    assert!(has(&other.a, "/after-its-owner"));
 }
 
 #[test]
