@@ -67,7 +67,8 @@ pub struct RawRecord {
 pub fn shared() -> &'static KafkaServer {
     static SHARED: OnceLock<KafkaServer> = OnceLock::new();
     SHARED.get_or_init(|| {
-        let kafka = KafkaServer::start();
+        // No test restarts it. With a short session, a busy machine would leave all partitions without a leader.
+        let kafka = KafkaServer::with_session(Duration::from_secs(60));
         cleanup::with_this_process(kafka.folder.path());
         kafka
     })
@@ -139,6 +140,13 @@ fn serve(folder: &Path) -> Child {
 impl KafkaServer {
     /// Starts a broker of its own.
     pub fn start() -> Self {
+        // After a kill, the broker cannot register again until its session has ended.
+        Self::with_session(Duration::from_secs(4))
+    }
+
+    /// Starts a broker that is fenced once it has sent no heartbeat for `session`.
+    fn with_session(session: Duration) -> Self {
+        let session_millis = session.as_millis();
         let folder = tempfile::tempdir().unwrap();
         let certificates = TestCertificates::generate();
         let [port, sasl_port, mutual_port, controller] = [(); 4].map(|()| port::free());
@@ -153,7 +161,7 @@ impl KafkaServer {
         let own = format!(
             "controller.quorum.voters=1@127.0.0.1:{controller}\nlisteners={listeners},CONTROLLER://127.0.0.1:{controller}\n\
              advertised.listeners={listeners}\nlog.dirs={home}/data\nssl.keystore.location={home}/server.pem\n\
-             ssl.truststore.location={ca}\n"
+             ssl.truststore.location={ca}\nbroker.session.timeout.ms={session_millis}\n"
         );
         let properties = folder.path().join("server.properties");
         std::fs::write(
