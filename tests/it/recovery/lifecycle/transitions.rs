@@ -673,6 +673,7 @@ fn a_failback_leaves_the_copy_to_a_process_that_has_just_begun_it() {
     let machine = all.new_pod();
     machine.done("clone", &[]);
     machine.done("promote", &[]);
+    put(&all.a, "/locks/lost");
 
     leaves_the_copy_to_a_new_pod(&all, &machine);
 }
