@@ -154,12 +154,13 @@ fn a_pod_that_returns_while_the_replica_is_away_does_not_set_it_back() {
     assert_last_good_state(&all.b);
 }
 
-/// Fails unless a plain restore on a new pod refuses the state that `damage` leaves. Returns that pod.
+/// Ends the `first` process. Fails unless a plain restore on a new pod refuses the state that `damage` then leaves.
+/// Returns that pod.
 fn refused_on_new_pod(
     all: &Installation,
+    first: RunningProgram,
     damage: fn(&SqliteDb),
 ) -> (TestSite, RunningProgram, CommandOutput) {
-    let first = run_until_snapshot(&all.pod);
     until_shipped(&all.pod);
     assert!(first.stop(PATIENCE).success());
     damage(&all.a);
@@ -188,7 +189,7 @@ fn a_new_pod_does_not_restore_a_wiped_source() {
     let all = Installation::new("wipe-new-pod")
         .with_backup()
         .with_audit(&logs);
-    let (pod, _running, refused) = refused_on_new_pod(&all, |db| purge(db, "/"));
+    let (pod, _running, refused) = refused_on_new_pod(&all, all.run(), |db| purge(db, "/"));
 
     assert_says(&follow_advice(&pod, &refused, &[]), 0, &[]);
     assert_eq!(roles(&all.b), ROLES);
@@ -198,7 +199,8 @@ fn a_new_pod_does_not_restore_a_wiped_source() {
 #[ignore = "make test-long"]
 fn a_new_pod_without_a_replica_does_not_restore_a_cluster_that_was_installed_anew() {
     let all = Installation::backup_only("anew-new-pod");
-    let (pod, _running, refused) = refused_on_new_pod(&all, install_anew);
+    let first = run_until_snapshot(&all.pod);
+    let (pod, _running, refused) = refused_on_new_pod(&all, first, install_anew);
     assert_says(&refused, 2, &["--identity"]);
 
     let (copy, to) = empty_backend(&pod, "good");
