@@ -678,6 +678,14 @@ impl ObservedPipeline {
         CommandObjection::new(format!("the replica is not complete{colon}{why}"))
     }
 
+    /// Returns the objection to a cluster's replica that was never complete, and whose source is lost. The history and
+    /// the backup do not wait for a replica, so they may have the whole state.
+    fn why_partial(&self) -> CommandObjection {
+        let restore = AdvisedCommand::Restore(self.route.pipeline.destination(), None);
+        CommandObjection::new("the replica is not complete, and its source is not used")
+            .with_remedy("Give it the newest good state", restore.to_string())
+    }
+
     /// Returns the objection to a replica whose source can no longer finish its resync, with the way to a whole state.
     async fn why_mixed(&self, config: &Config, record: &PipelineRecord) -> CommandObjection {
         let OpenPipeline {
@@ -768,6 +776,7 @@ impl ObservedPipeline {
                 route.local.file("owner").display()
             ));
         }
+        let has_history = route.pipeline.is_journaled() || route.pipeline.backup.is_some();
         match &seen.record {
             // A rewind makes the replica complete. But only the record shows that the destination is this pipeline's.
             Some(_) if receipt.rewind.is_some() => {}
@@ -806,6 +815,9 @@ impl ObservedPipeline {
                 .push(self.why_mixed(config, record).await),
             Some(record) if is_lost && session_plan::generation(&record.checkpoints()) > 1 => {
                 refusals.push(self.why_mixed(config, record).await)
+            }
+            Some(_) if is_lost && route.is_cluster() && has_history => {
+                refusals.push(self.why_partial())
             }
             None if is_lost && holds_older_state(route).await? => {
                 receipt.warn(STALE);

@@ -4,4 +4,5 @@ mod page;
 mod refusals;
 mod timelines;
 mod transitions;
+mod unfinished_snapshot;
 mod unseen_damage;
