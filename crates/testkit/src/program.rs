@@ -248,10 +248,23 @@ impl TestSite {
     }
 
     /// The same for any [`TestSite::command`].
-    pub fn spawn_until(&self, mut command: Command, failpoint: &str, n: u64) -> RunningProgram {
+    pub fn spawn_until(&self, command: Command, failpoint: &str, n: u64) -> RunningProgram {
+        self.provoke_failpoint(command, failpoint, n, || {})
+    }
+
+    /// The same, for a failpoint that the program reaches only through what `provoke` does beside it.
+    pub fn provoke_failpoint(
+        &self,
+        mut command: Command,
+        failpoint: &str,
+        n: u64,
+        provoke: impl FnOnce(),
+    ) -> RunningProgram {
         use rustix::process::{Pid, WaitId, WaitIdOptions, waitid};
         command.env("DRIFTLESS_FAILPOINT", format!("{failpoint}:{n}"));
         let running = self.spawn(command);
+        provoke();
+
         let options = WaitIdOptions::STOPPED
             | WaitIdOptions::EXITED
             | WaitIdOptions::NOWAIT

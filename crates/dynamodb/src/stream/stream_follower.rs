@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use driftless_core::batch_pool::BatchPool;
 use driftless_core::error::{Error, ErrorKind, Result};
+use driftless_core::failpoint;
 use driftless_core::model::{ChangeBatch, Checkpoint, Position};
 use driftless_core::source::{CaptureMethod, CompletenessEvidence, PollingCaptureProfile};
 use driftless_core::telemetry::names;
@@ -271,6 +272,10 @@ impl DynamoStreamFollower {
             evidence: self.evidence,
             ..usual
         });
+
+        if way == CaptureMethod::Paused {
+            failpoint::reach("stream-paused");
+        }
     }
 
     /// Sends the first position of each late shard (see [`ShardLineage::late`]). Then begins to read the shards that are

@@ -61,16 +61,51 @@ impl ReaderLimitFixture {
     fn grow(&self) -> RunningProgram {
         let mut first = self.start_server("a");
         assert!(first.is_served());
-        let running = self.site.start("run", &[]);
-        self.assert_follows("stream", 1);
-        let mut second = self.start_server("b");
-        self.site.until("driftless gives way", PATIENCE, |status| {
-            status["feed"]["way"] == "paused"
+
+        let mut second = None;
+        let run = self.site.command("run", &[]);
+        let running = self.site.provoke_failpoint(run, "stream-paused", 1, || {
+            self.assert_follows("stream", 1);
+            second = Some(self.start_server("b"));
         });
+
         self.source.service.advance(1);
-        assert!(first.is_served() && second.is_served());
+        assert!(first.is_served() && second.unwrap().is_served());
+        running.thaw();
         running
     }
+}
+
+#[test]
+fn driftless_reads_no_page_while_it_gives_way_to_a_second_server() {
+    let cluster = ReaderLimitFixture::new("paused", 3, "");
+    let ReaderLimitFixture { source, site, .. } = &cluster;
+    site.timing("give_way=1h,guard=500ms");
+    cluster.start_server("a");
+    let _running = site.start("run", &[]);
+    cluster.assert_follows("stream", 1);
+
+    cluster.start_server("b");
+    site.until("driftless gives way", PATIENCE, |status| {
+        status["feed"]["way"] == "paused"
+    });
+
+    // The task that reads the pages also looks for servers, but less often.
+    let calls = |name: &str| source.world()["calls"][name].clone();
+    let until_next_look = || {
+        let before = calls("Query");
+        site.wait("driftless looks for servers", PATIENCE, || {
+            calls("Query") != before
+        });
+    };
+
+    // A request may have been under way when the pause began.
+    until_next_look();
+    let pages = calls("GetRecords");
+    assert!(pages.is_object());
+
+    (0..3).for_each(|_| until_next_look());
+    assert_eq!(calls("GetRecords"), pages);
 }
 
 #[test]
