@@ -101,7 +101,7 @@ sim: ## the engine under SEEDS=N seeds of faults (SEED=n replays one)
 chaos: servers-long ## COUNT=300 random sequences of disasters, and ROUTINE=100 of ordinary events (SEED=n or REPLAY='…' repeats one)
 	$(CARGO) test --locked --workspace --profile long --test chaos
 
-mutants: servers ## breaks rules of the engine and of DynamoDB streams, one at a time; a test of the gate must fail each time
+mutants: servers ## breaks the invariants and the rules for DynamoDB's shards, one at a time; a test of the gate must fail each time
 	@scripts/mutants.sh
 
 fuzz: ## feeds hostile bytes to each parser, for SECONDS_EACH=600 (FUZZ="pgoutput configuration" runs only these)
