@@ -2,7 +2,7 @@
 # Installs what is missing for a build ("build"), for the gate ("servers"), for the long tier beside those ("long"), or
 # for the tests of the status page ("browser"), the alert rules ("monitoring"), the Debian package ("packages") and Azure
 # ("azure"), AWS ("aws") and the Terraform module ("terraform"), or for the benchmark of a move ("peers") or the fuzzers
-# ("fuzz"). Changes nothing if nothing is missing.
+# ("fuzz"), or for the linters of the scripts ("lint"). Changes nothing if nothing is missing.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -105,6 +105,12 @@ for part in "$@"; do
       need ip iproute2
       need_venv
       ;;
+    lint)
+      need git git
+      need_venv
+      # Debian's shellcheck is older than conda-forge's.
+      command -v micromamba >/dev/null 2>&1 || need shellcheck shellcheck
+      ;;
     terraform) need jq jq ;;
     fuzz) need c++ g++ ;;
     browser)
@@ -116,7 +122,7 @@ for part in "$@"; do
     monitoring) need promtool prometheus ;;
     azure) need npm nodejs npm ;;
     packages) need mmdebstrap mmdebstrap ;;
-    *) echo "usage: needs.sh [build] [servers] [long] [browser] [monitoring] [packages] [azure] [aws] [terraform] [peers]" >&2; exit 2 ;;
+    *) echo "usage: needs.sh [build] [lint] [servers] [long] [browser] [monitoring] [packages] [azure] [aws] [terraform] [peers]" >&2; exit 2 ;;
   esac
 done
 
@@ -160,6 +166,15 @@ if [[ " $* " == *" servers "* ]]; then
   if emulator=$(scripts/firestore.sh); then
     python_fixture firestore --no-compile --only-binary :all: google-cloud-firestore==2.34.3
     [ "$fixtures/firestore/emulator.jar" -ef "$emulator" ] || ln -sf "$emulator" "$fixtures/firestore/emulator.jar"
+  fi
+fi
+
+if [[ " $* " == *" lint "* ]]; then
+  python_fixture lint ruff==0.17.9 mypy==2.5.0
+  shellcheck=shellcheck=0.11.0
+  if command -v micromamba >/dev/null 2>&1 && ! is_installed shellcheck "$shellcheck"; then
+    micromamba create --quiet --yes --prefix "$(realpath -m "$fixtures/shellcheck")" -c conda-forge "$shellcheck"
+    echo "$shellcheck" >"$fixtures/shellcheck/installed"
   fi
 fi
 
