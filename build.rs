@@ -1,4 +1,4 @@
-//! Tells the program which commit it was built from.
+//! Tells the program which commit it was built from, and makes a debug build start faster.
 
 use std::process::Command;
 
@@ -19,6 +19,10 @@ fn main() {
             .or_else(|| git(&["rev-parse", "--short=12", "HEAD"]))
             .unwrap_or_else(|| "no commit".to_owned());
         println!("cargo::rustc-env=DRIFTLESS_BUILT_FROM={commit}");
+    } else if std::env::var("TARGET").is_ok_and(|target| target.ends_with("-linux-gnu")) {
+        // An unoptimised program has 400 000 addresses to relocate at each start, and the tests start it thousands of
+        // times. At a fixed address it has none. A release stays position-independent.
+        println!("cargo::rustc-link-arg-bins=-no-pie");
     }
 }
 

@@ -72,6 +72,8 @@ fn a_silent_destination_is_not_ready_although_the_source_is_quiet() {
     let way = FaultProxy::to(sink.server.port);
     let (site, listen, _running) =
         following("state-sink", Some(sink.yaml_by(way.port)), "silence=2s");
+    // `status` reads the replica's CAs unless they are known. Later it would wait out its time limit for them.
+    site.status();
     way.set(NetworkFault::Silent);
     assert_shown_everywhere(&site, listen, "destination_stalled");
     way.set(NetworkFault::Cut);

@@ -17,29 +17,37 @@ pub fn item(key: &str, value: &Value) -> TeleportItem {
     }
 }
 
-/// A certificate in the form of Teleport's authorities, and its pin as `tctl status` would print it.
-pub fn certificate() -> (String, String) {
+/// Runs a shell script in an empty folder, and returns what it prints.
+fn run_in_empty_folder(script: &str) -> String {
     let folder = tempfile::tempdir().unwrap();
-    let sh = |script: &str| {
-        let done = Command::new("sh")
-            .args(["-c", script])
-            .current_dir(folder.path())
-            .output()
-            .unwrap();
-        assert!(
-            done.status.success(),
-            "{script}: {}",
-            String::from_utf8_lossy(&done.stderr)
-        );
-        String::from_utf8(done.stdout).unwrap().trim().to_owned()
-    };
-    sh(
-        "openssl req -x509 -newkey rsa:2048 -nodes -subj /O=example.com -keyout key -out cert -days 9 2>/dev/null",
+    let done = Command::new("sh")
+        .args(["-ec", script])
+        .current_dir(folder.path())
+        .output()
+        .unwrap();
+    assert!(
+        done.status.success(),
+        "{script}: {}",
+        String::from_utf8_lossy(&done.stderr)
     );
-    let pin = sh(
-        "openssl x509 -in cert -noout -pubkey | openssl pkey -pubin -outform der | sha256sum | cut -c1-64",
-    );
-    (sh("base64 -w0 cert"), format!("sha256:{pin}"))
+    String::from_utf8(done.stdout).unwrap().trim().to_owned()
+}
+
+/// Returns a script that writes the file `cert` for a new key of this kind, and prints it in base64.
+fn certificate_script(key_kind: &str) -> String {
+    format!(
+        "openssl req -x509 -newkey {key_kind} -nodes -subj /O=example.com -keyout key -out cert -days 9; base64 -w0 cert"
+    )
+}
+
+/// An RSA certificate in the form of Teleport's authorities, and its pin as `tctl status` would print it.
+pub fn certificate() -> (String, String) {
+    let printed = run_in_empty_folder(&format!(
+        "{}; echo; openssl x509 -in cert -noout -pubkey | openssl pkey -pubin -outform der | sha256sum | cut -c1-64",
+        certificate_script("rsa:2048")
+    ));
+    let (certificate, pin) = printed.split_once('\n').unwrap();
+    (certificate.to_owned(), format!("sha256:{pin}"))
 }
 
 /// The items without which a cluster cannot start.
@@ -62,7 +70,9 @@ pub fn cluster(certificate: &str) -> Vec<TeleportItem> {
 
 /// The items without which a cluster cannot start, with a certificate of their own.
 pub fn cluster_items() -> Vec<TeleportItem> {
-    cluster(&certificate().0)
+    // Most tests call this, and an RSA key takes a third of a second to generate.
+    let script = certificate_script("ec -pkeyopt ec_paramgen_curve:P-256");
+    cluster(&run_in_empty_folder(&script))
 }
 
 /// The heartbeat that an auth server wrote a moment ago.
