@@ -21,8 +21,8 @@ SEEDS ?= 1000
 # How long `make fuzz` runs each target.
 SECONDS_EACH ?= 600
 
-.PHONY: help demo test test-long servers servers-long lint fmt tidy drill dist monitoring chart sim mutants bench bench-peers prove prove-teleport
-.PHONY: bench-far bench-scaling figures soak schema images book workflows prove-lab chaos terraform fuzz fixtures
+.PHONY: help demo test test-long servers servers-long lint fmt tidy dist monitoring chart sim mutants bench figures prove
+.PHONY: schema images book workflows chaos terraform fuzz fixtures
 
 help: ## lists the targets
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):.*## /  make \1\t/' | expand -t 24
@@ -48,7 +48,9 @@ servers: ## installs what the gate needs (root or sudo, for apt); does nothing i
 servers-long: ## the same for the long tier and the proofs: also a newer etcd, and DynamoDB Local
 	@scripts/needs.sh build servers long
 
-lint: ## formatting, and clippy
+lint: ## ruff, mypy and shellcheck on the scripts; formatting and clippy on the Rust code
+	@scripts/needs.sh lint
+	@scripts/lint_scripts.sh
 	@scripts/lint.sh
 
 fmt: ## formats the code
@@ -56,9 +58,6 @@ fmt: ## formats the code
 
 tidy: ## style as a test
 	$(CARGO) test --locked --quiet --workspace --test tidy
-
-drill: servers ## the rehearsal of a failover (TELEPORT=/usr/local/bin/teleport uses a real auth server)
-	$(if $(TELEPORT),TELEPORT=$(abspath $(TELEPORT))) $(CARGO) test --locked --workspace --test it drill:: -- --include-ignored --nocapture
 
 dist: ## an archive with the program and a Debian package with its service, in target/dist
 	@scripts/needs.sh build
@@ -92,9 +91,6 @@ terraform: ## the Terraform module on moto, and driftless on what it makes (need
 workflows: ## the GitHub workflows (needs actionlint, which uses shellcheck if it is installed)
 	actionlint
 
-prove-lab: servers-long ## the lab's tutorial without containers (TELEPORT=/usr/local/bin/teleport; needs root and Compose)
-	@scripts/prove.sh lab
-
 sim: ## the engine under SEEDS=N seeds of faults (SEED=n replays one)
 	$(if $(SEED),DRIFTLESS_SEED=$(SEED),DRIFTLESS_SEEDS=$(SEEDS)) $(CARGO) test --locked --release --package driftless-engine --test sim -- --nocapture
 
@@ -108,26 +104,11 @@ fuzz: ## feeds hostile bytes to each parser, for SECONDS_EACH=600 (FUZZ="pgoutpu
 	@scripts/needs.sh build fuzz
 	@SECONDS_EACH=$(SECONDS_EACH) scripts/fuzz.sh $(FUZZ)
 
-bench: ## engine throughput and delay from commit to visible (BENCH="kafka recordings" runs others of scripts/bench.sh)
+bench: ## engine throughput and delay from commit to visible (BENCH="peers far" runs others; scripts/bench.sh --list names them)
 	@scripts/bench.sh $(or $(BENCH),own)
-
-bench-peers: servers-long ## driftless beside native replication and pg_recvlogical (PostgreSQL), make-mirror (etcd), bare loops (DynamoDB)
-	@scripts/bench.sh peers
-
-bench-far: servers-long ## each command with one side 100 ms away, beside the peers
-	@scripts/bench.sh far
-
-bench-scaling: servers ## time and memory for each item, from 10 000 to 10 million
-	@scripts/bench.sh scaling
 
 figures: servers-long ## one run of the benchmarks, from which it writes the figures and charts of the documents; takes hours
 	@scripts/bench.sh figures
 
-soak: servers ## an hour of a cluster's load; fails if memory, descriptors, threads, disk or slots grow
-	@scripts/bench.sh soak
-
-prove: servers-long ## every promise at full size (PROVE="pgbench failover" runs only these)
+prove: servers-long ## every promise at full size (PROVE="pgbench failover" runs only these; scripts/prove.sh --list names them)
 	@scripts/prove.sh $(PROVE)
-
-prove-teleport: servers ## failover and failback of a real cluster (TELEPORT=/usr/local/bin/teleport TELEPORT_CHART=DIR)
-	@scripts/prove.sh teleport

@@ -1,19 +1,27 @@
 #!/usr/bin/env bash
 # Runs benchmarks, and names the machine, because a figure means nothing without it.
-#   own                         the engine alone, the delay from commit to visible, and the journal beside the bare disk
-#   journal                     the journal alone
-#   peers                       driftless beside other programs, with each backend
-#   postgresql, etcd, dynamodb  the same with one backend
-#   kafka, recordings           beside bare clients of Kafka; beside rclone
-#   move                        the move of a database, beside pgcopydb and pg_restore
-#   far                         each command with one side far away
-#   scaling                     time and memory by the number of items
-#   soak                        an hour of a cluster's load
-#   figures                     the parts of far, peers and scaling that the documents publish; writes them there
-# Several arguments make one run. Its comparisons go to target/bench/results.jsonl, and their medians to results.md.
-# It ends with each ratio beside its goal. A missed goal is printed, and is no failure.
+# Arguments choose benchmarks by name, and make one run. --list prints the names, and --list-limits those with a limit.
+# The comparisons of a run go to target/bench/results.jsonl, and their medians to results.md. It ends with each ratio
+# beside its goal. A missed goal is only printed, but an exceeded limit fails the run. docs/how-to/develop.md says what
+# each benchmark measures.
 set -euo pipefail
 cd "$(dirname "$0")/.."
+
+names=()
+limits=()
+declare -A commands
+
+# benchmark NAME COMMAND…: declares a benchmark that only measures.
+benchmark() {
+  names+=("$1")
+  commands[$1]=${*:2}
+}
+
+# limit NAME COMMAND…: declares a benchmark that fails if a time, a count or memory exceeds its limit.
+limit() {
+  benchmark "$@"
+  limits+=("$1")
+}
 
 # With this feature, servers run with their usual settings, not with those for short tests.
 bench() { for name; do cargo bench --locked --features prove --bench "$name"; done; }
@@ -24,8 +32,19 @@ shipped() {
   DRIFTLESS_BENCH_PROGRAM=${DRIFTLESS_BENCH_PROGRAM:-$folder/../release/driftless} cargo test --locked --workspace "$@"
 }
 scenario() { shipped --test it -- "$1" --include-ignored --nocapture --test-threads=1; }
-# For a scenario that measures the library inside the test.
-in_process() { cargo test --locked --release --features prove --test it -- "$1" --nocapture --test-threads=1; }
+# tests TEXT [TARGET]: runs tests of the program, or of a backend, at full size. The tests themselves are optimised too.
+tests() { cargo test --locked --release --features prove --test "${2:-it}" -- "$1" --include-ignored --nocapture --test-threads=1; }
+
+peers() {
+  shipped --bench peers
+  bench etcd dynamodb
+}
+
+# The counts need no optimised build, and the budgets are for the configuration of the tests.
+round_trips() {
+  env -u DRIFTLESS_BENCH_PROGRAM cargo test --locked --workspace --test it -- \
+    performance::latency:: --skip seconds_beside_the_peers --include-ignored --nocapture
+}
 
 figures() {
   DRIFTLESS_BENCH_ONLY=postgresql,etcd DRIFTLESS_BENCH_DELAYS=100 scenario performance::latency::seconds
@@ -38,8 +57,40 @@ figures() {
   scripts/figures.py
 }
 
-usage() { echo "usage: bench.sh own|journal|peers|postgresql|etcd|dynamodb|kafka|recordings|move|far|scaling|soak|figures..." >&2; exit 2; }
-[ "$#" -gt 0 ] || usage
+benchmark own bench pipeline delay journal
+benchmark journal bench journal
+benchmark peers peers
+benchmark postgresql shipped --bench peers
+benchmark etcd bench etcd
+benchmark dynamodb bench dynamodb
+benchmark kafka tests backends::kafka::rates::
+benchmark recordings scenario replication::recordings_at_scale::rate
+benchmark move scripts/bench_move.sh
+benchmark far scenario performance::latency::seconds
+benchmark figures figures
+
+limit round-trips round_trips
+limit scaling scenario performance::scaling::
+limit soak scenario performance::soak::
+limit promotion tests recovery::failover_under_load::a_million_items
+limit silent-source tests recovery::source_lost::promote_takes_under_ten_seconds
+limit old-installation tests backup::old_installation::
+limit announced-recordings tests replication::recordings_at_scale::announced
+limit snapshot-delay tests performance::snapshot_delay::
+limit postgresql-delay tests stream::a_commit_arrives postgres
+limit sqlite-delay tests following::half_of_all sqlite
+limit sqlite-idle tests following::following_an_idle sqlite
+limit dynamodb-resync tests backends::dynamodb::stream::a_resync_of_many
+limit dynamodb-new-shard tests tail::data_prepper_7041 dynamodb
+
+case "${1:-}" in
+  --list) printf '%s\n' "${names[@]}"; exit ;;
+  --list-limits) printf '%s\n' "${limits[@]}"; exit ;;
+  "") echo "usage: bench.sh NAME... | --list | --list-limits" >&2; exit 2 ;;
+esac
+for wanted; do
+  [ -n "${commands[$wanted]:-}" ] || { echo "there is no benchmark $wanted: scripts/bench.sh --list names them" >&2; exit 2; }
+done
 
 machine="$(nproc) cores, $(sed -n 's/^model name[^:]*: //p' /proc/cpuinfo | head -n 1), load $(cut -d' ' -f1 /proc/loadavg)"
 echo "machine: $machine"
@@ -53,22 +104,7 @@ for wanted; do
     own | journal) ;;
     *) scripts/needs.sh build servers long ;;
   esac
-  case "$wanted" in
-    own) bench pipeline delay journal ;;
-    journal) bench journal ;;
-    peers) shipped --bench peers; bench etcd dynamodb ;;
-    postgresql) shipped --bench peers ;;
-    etcd) bench etcd ;;
-    dynamodb) bench dynamodb ;;
-    kafka) in_process backends::kafka::rates:: ;;
-    recordings) scenario replication::recordings_at_scale::rate ;;
-    move) scripts/bench_move.sh ;;
-    far) scenario performance::latency::seconds ;;
-    scaling) scenario performance::scaling:: ;;
-    soak) scenario performance::soak:: ;;
-    figures) figures ;;
-    *) usage ;;
-  esac
+  ${commands[$wanted]}
 done
 
 scripts/figures.py "$DRIFTLESS_BENCH_RESULTS"

@@ -2,7 +2,7 @@
 # Proves every promise at full size, each with a command of its own. This is the code of the tests in a release build,
 # with larger sizes (the feature `prove`, see crates/testkit/src/test_size.rs). Prints one line per figure, and one per proof.
 # After a failure it continues with the next proof, and fails at the end. Arguments choose proofs by name; --list
-# prints the names. Speed beside other programs is not judged here, but measured by scripts/bench.sh.
+# prints the names. Tests of times and round trips are not proofs: scripts/bench.sh runs them.
 set -uo pipefail
 cd "$(dirname "$0")/.."
 
@@ -15,9 +15,11 @@ prove() {
   commands[$1]=${*:2}
 }
 
-# tests TEXT [BACKEND]: runs the tests of the program, or of a backend, whose names contain the text. Runs one at a time,
-# and shows their output.
-tests() { cargo test --locked --release --features prove --test "${2:-it}" -- "$1" --include-ignored --nocapture --test-threads=1; }
+# tests TEXT [TARGET [OPTION…]]: runs the tests of the program, or of a backend, whose names contain the text. Runs one
+# at a time, and shows their output.
+tests() {
+  cargo test --locked --release --features prove --test "${2:-it}" -- "$1" --include-ignored --nocapture --test-threads=1 "${@:3}"
+}
 
 page() { scripts/needs.sh browser && tests cli::browser::; }
 package() { scripts/needs.sh build packages && scripts/dist.sh && scripts/package_test.sh; }
@@ -26,6 +28,13 @@ other_clouds() { scripts/needs.sh azure && tests replication::recordings_at_scal
 dynamodb_types() { tests backends::dynamodb::attribute_types:: && tests types:: dynamodb; }
 kafka_connect() { scripts/jars.sh connect connect && tests backends::kafka::connect::; }
 lab() { scripts/needs.sh monitoring && tests/teleport/run.sh Lab; }
+
+# Uses the auth server in TELEPORT, or else the stand-in of the tests.
+drill() (
+  if [ -n "${TELEPORT:-}" ]; then TELEPORT=$(realpath --no-symlinks "$TELEPORT"); else unset TELEPORT; fi
+  cargo test --locked --workspace --test it -- recovery::drill:: --include-ignored --nocapture &&
+    echo "FIGURE drill: passed with ${TELEPORT:-the stand-in for an auth server}"
+)
 
 # The tree, and what is built from it
 prove fresh-clone scripts/fresh.sh
@@ -43,37 +52,29 @@ prove damaged-journal tests replication::damaged_journal::
 prove full-disk tests replication::full_disk::
 prove audit-events tests replication::audit_crashes::
 prove recordings tests replication::recordings_at_scale::recordings_survive
-prove announced-recordings tests replication::recordings_at_scale::announced
 prove forged-recordings tests replication::recordings::forged
 prove other-clouds other_clouds
 
 # Recovery
-prove failover tests recovery::failover_under_load::
-prove silent-source tests recovery::source_lost::promote_takes_under_ten_seconds
+prove failover tests recovery::failover_under_load:: it --skip a_million_items
 prove whole-cluster tests recovery::whole_cluster::
 prove point-in-time-recovery tests recovery::random_moments::restore
 prove test-cluster tests recovery::random_moments::test_cluster
+prove drill drill
 prove teleport tests/teleport/run.sh
 prove lab lab
 
 # Backups
 prove backup-attacks tests backup::attacks::
-prove old-installation tests backup::old_installation::
 prove backup-pruning tests backup::prune::
 
-# Memory and delay
+# Memory
 prove memory-limit tests performance::memory_limit::
-prove memory-by-size tests performance::scaling::
-prove soak tests performance::soak::
-prove snapshot-delay tests performance::snapshot_delay::
 
-# PostgreSQL and SQLite
+# PostgreSQL
 prove pgbench tests backends::postgres::pgbench::pgbench
 prove huge-transaction tests backends::postgres::pgbench::huge
 prove new-tables tests backends::postgres::pgbench::table_made_later
-prove postgresql-delay tests stream::a_commit_arrives postgres
-prove sqlite-delay tests following::half_of_all sqlite
-prove sqlite-idle tests following::following_an_idle sqlite
 
 # etcd
 prove etcd-chaos tests backends::etcd::chaos::
@@ -87,8 +88,6 @@ prove dynamodb-routes tests backends::dynamodb::routes::
 prove dynamodb-long-snapshot tests backends::dynamodb::long_snapshot::
 prove dynamodb-fencing tests backends::dynamodb::fencing::
 prove dynamodb-types dynamodb_types
-prove dynamodb-resync tests backends::dynamodb::stream::a_resync_of_many
-prove dynamodb-new-shard tests tail::data_prepper_7041 dynamodb
 prove aws-cost tests/aws/run.sh Cost
 
 # Kafka and Firestore

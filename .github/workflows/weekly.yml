@@ -1,4 +1,4 @@
-# What takes too long for each night: the proofs, chaos, the fuzzers and the mutants.
+# What takes too long for each night: the proofs, the benchmarks that have a limit, chaos, the fuzzers and the mutants.
 name: weekly
 
 on:
@@ -23,7 +23,8 @@ jobs:
       - id: list
         run: |
           proofs=$(scripts/prove.sh --list | grep -vxE 'teleport|lab|chart' | sed 's/^/prove PROVE=/')
-          commands=$(printf '%s\n' chaos fuzz mutants "$proofs" | jq --raw-input . | jq --slurp --compact-output .)
+          limits=$(scripts/bench.sh --list-limits | sed 's/^/bench BENCH=/')
+          commands=$(printf '%s\n' chaos fuzz mutants "$proofs" "$limits" | jq --raw-input . | jq --slurp --compact-output .)
           echo "commands=$commands" >>"$GITHUB_OUTPUT"
 
   make:

@@ -8,7 +8,7 @@
 //! |---|---|
 //! | none | the gate: `make test`, or plain `cargo test` |
 //! | `#[ignore = "make test-long"]` | slow, large, or one more route or version |
-//! | `#[cfg(feature = "prove")]` | `make prove`: it measures a time, a rate or memory |
+//! | `#[cfg(feature = "prove")]` | `make prove` at full size, or `make bench` if it measures a time or a rate |
 #![allow(clippy::unwrap_used)] // A failing test panics.
 
 mod backends;

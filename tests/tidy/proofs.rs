@@ -1,5 +1,7 @@
 //! Checks that the proofs and benchmarks keep up with the tests that they run. Cargo is content if no test has a name.
 
+use std::process::Command;
+
 use crate::{files, report, root};
 
 /// Whether a test binary with its sources in `folder` has a module, or a test in it, whose path begins with `filter`.
@@ -46,15 +48,26 @@ fn each_proof_and_benchmark_names_tests_that_exist() {
 }
 
 #[test]
-fn each_proof_that_a_page_names_exists() {
-    let script = std::fs::read_to_string(root().join("scripts/prove.sh")).unwrap();
+fn each_proof_and_benchmark_that_a_page_names_exists() {
     let mut findings = Vec::new();
 
-    for page in files(&["docs", "packaging", "README.md"], ".md") {
-        for rest in page.text.split("`make prove PROVE=").skip(1) {
-            let name = rest.split('`').next().unwrap();
-            if !script.contains(&format!("\nprove {name} ")) {
-                findings.push(format!("{}: there is no proof {name}", page.path));
+    for (command, script) in [
+        ("`make prove PROVE=", "scripts/prove.sh"),
+        ("`make bench BENCH=", "scripts/bench.sh"),
+    ] {
+        let listed = Command::new(root().join(script))
+            .arg("--list")
+            .output()
+            .unwrap();
+        let listed = String::from_utf8(listed.stdout).unwrap();
+
+        for page in files(&["docs", "packaging", "README.md"], ".md") {
+            for rest in page.text.split(command).skip(1) {
+                let first_word = rest.split(['`', ' ']).next().unwrap();
+                let name = first_word.trim_start_matches('"');
+                if name != "…" && !listed.lines().any(|line| line == name) {
+                    findings.push(format!("{}: {script} has no {name}", page.path));
+                }
             }
         }
     }

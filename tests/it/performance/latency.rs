@@ -1,6 +1,7 @@
 //! What each command costs if one side is far away, with TLS and passwords.
 //!
-//! The gate holds a budget of connections and round trips. `make bench-far` measures seconds, beside the peers.
+//! `make bench BENCH=round-trips` holds a budget of connections and round trips.
+//! `make bench BENCH=far` measures seconds, beside the peers.
 //! `DRIFTLESS_BENCH_ROWS` (default 20 000) and `DRIFTLESS_BENCH_DELAYS` (milliseconds, default `100,0`) change
 //! its size, and `DRIFTLESS_BENCH_ONLY` selects a backend. From a million items on, it ends after the backlog.
 //! `DRIFTLESS_BENCH_REPEAT` (default 5) sets the number of rounds.
@@ -402,6 +403,7 @@ fn assert_within(kind: &str, budgets: [[[u64; 2]; 6]; 2]) {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn postgresql_keeps_its_budget_of_round_trips() {
     assert_within(
         "postgresql",
@@ -413,6 +415,7 @@ fn postgresql_keeps_its_budget_of_round_trips() {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn etcd_keeps_its_budget_of_round_trips() {
     assert_within(
         "etcd",
@@ -424,6 +427,7 @@ fn etcd_keeps_its_budget_of_round_trips() {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn dynamodb_keeps_its_budget_of_round_trips() {
     assert_within(
         "dynamodb",

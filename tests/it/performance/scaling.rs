@@ -1,4 +1,4 @@
-//! How time and memory grow with the size of a cluster on PostgreSQL: `make bench-scaling`.
+//! How time and memory grow with the size of a cluster on PostgreSQL: `make bench BENCH=scaling`.
 //!
 //! `DRIFTLESS_BENCH_SIZES` lists the numbers of items. Ten million need 30 GB of disk.
 

@@ -1,5 +1,5 @@
-//! `make soak`: a cluster's load for `DRIFTLESS_BENCH_SECONDS`, with the chores of a day every minute. Nothing that the
-//! process uses may grow after the first sixth of that time.
+//! `make bench BENCH=soak`: a cluster's load for `DRIFTLESS_BENCH_SECONDS`, with the chores of a day every minute.
+//! Nothing that the process uses may grow after the first sixth of that time.
 
 use std::collections::BTreeMap;
 use std::fs;
