@@ -102,6 +102,7 @@ printf '{"machine":"%s"}\n' "$machine" >"$DRIFTLESS_BENCH_RESULTS"
 for wanted; do
   case "$wanted" in
     own | journal) ;;
+    round-trips) scripts/needs.sh build servers ;;
     *) scripts/needs.sh build servers long ;;
   esac
   ${commands[$wanted]}

@@ -31,7 +31,7 @@ lab() { scripts/needs.sh monitoring && tests/teleport/run.sh Lab; }
 
 # Uses the auth server in TELEPORT, or else the stand-in of the tests.
 drill() (
-  if [ -n "${TELEPORT:-}" ]; then TELEPORT=$(realpath --no-symlinks "$TELEPORT"); else unset TELEPORT; fi
+  if [ -n "${TELEPORT:-}" ]; then TELEPORT=$(realpath --no-symlinks --canonicalize-missing "$TELEPORT"); else unset TELEPORT; fi
   cargo test --locked --workspace --test it -- recovery::drill:: --include-ignored --nocapture &&
     echo "FIGURE drill: passed with ${TELEPORT:-the stand-in for an auth server}"
 )
