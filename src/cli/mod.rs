@@ -145,6 +145,8 @@ fn block_on<T>(command: impl Future<Output = Result<T>>) -> Result<T> {
         _ => Error::transient("cannot start the runtime").because(error),
     })?;
     runtime.spawn(wait_registry::log_long_waits());
+    #[cfg(feature = "sqlite")]
+    runtime.spawn(signals::suspend_between_reads());
 
     // ORDERING: SeqCst for both, see the panic hook.
     exit_codes::IS_RUNTIME_GONE.store(false, Ordering::SeqCst);

@@ -31,6 +31,25 @@ pub(crate) fn hangup() -> Result<tokio::signal::unix::Signal> {
         .map_err(|error| Error::bug("cannot listen for signals").because(error))
 }
 
+/// Lets Ctrl-Z suspend the process only while it holds no lock on a SQLite source.
+#[cfg(feature = "sqlite")]
+pub(crate) async fn suspend_between_reads() -> std::io::Result<()> {
+    use rustix::process::{Signal, getpid, kill_process};
+
+    let mut requests = signal(SignalKind::from_raw(Signal::TSTP.as_raw()))?;
+    while requests.recv().await.is_some() {
+        let mut continued = signal(SignalKind::from_raw(Signal::CONT.as_raw()))?;
+        let suspend = || {
+            kill_process(getpid(), Signal::STOP)?;
+            // Another thread may take the signal, so this one can get here before the process has stopped.
+            tokio::runtime::Handle::current().block_on(continued.recv());
+            std::io::Result::Ok(())
+        };
+        tokio::task::block_in_place(|| driftless_sqlite::between_reads(suspend))?;
+    }
+    Ok(())
+}
+
 /// Lets the first signal end the process as it would anyway, but without its copies of the private keys.
 pub(crate) fn exit_without_scratch() -> Result<()> {
     let stop = listen_quietly()?;

@@ -28,7 +28,7 @@ use std::time::{Duration, Instant, SystemTime};
 use std::{fs, thread};
 
 use driftless_core::error::{Error, ErrorKind, Result};
-use parking_lot::Mutex;
+use parking_lot::{Mutex, RwLock};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
 use rusqlite::{Connection, OpenFlags};
 
@@ -41,6 +41,16 @@ const KEPT: usize = 4;
 /// LIMIT: KiB of pages that a connection caches. A scan reads each page once, and a dozen scans may run at a time, so
 /// SQLite's default of 2 000 would only take memory (P7).
 const CACHE_KIB: i64 = 256;
+
+/// Each read transaction of this process holds it shared.
+static READS: RwLock<()> = RwLock::new(());
+
+/// Waits until this process has no read transaction open, and runs `work` before another one begins. A process that is
+/// suspended in a read would keep its lock, and so block the cluster's writes. Blocks.
+pub fn between_reads<T>(work: impl FnOnce() -> T) -> T {
+    let _no_reads = READS.write();
+    work()
+}
 
 /// Reads one database file.
 pub(crate) struct SqliteFileReader {
@@ -146,6 +156,7 @@ impl SqliteFileReader {
         attempt: &str,
         f: &mut impl FnMut(&ReadTransaction<'_>) -> Result<T>,
     ) -> Result<T> {
+        let _reading = READS.read();
         let open_mode = self.open_mode(before)?;
         let fingerprint = self.fingerprint(before);
         let connection = self.connection(before, &open_mode, attempt)?;

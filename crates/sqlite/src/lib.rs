@@ -36,6 +36,7 @@ use std::sync::Arc;
 
 use driftless_core::endpoint::BackendRegistration;
 use driftless_core::model::BackendName;
+pub use file_reader::between_reads;
 pub use open_backend::open_source;
 pub use options::{JournalMode, SqliteOptions, SqlitePipelineSide, SynchronousMode};
 pub use row_reader::SqliteStore;
