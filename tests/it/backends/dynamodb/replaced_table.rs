@@ -66,6 +66,24 @@ fn a_removed_or_restored_table_is_a_gap_and_is_resynced() {
 
 #[test]
 #[ignore = "make test-long"]
+fn a_table_that_is_replaced_under_a_running_process_is_resynced() {
+    let folder = tempfile::tempdir().unwrap();
+    let source = SqliteDb::create(folder.path().join("src"), &items(40));
+    let sink = DynamoDb::absent("replaced-live");
+    let yaml = format!("src: {}\ndst: {}\n", source.yaml(), sink.yaml());
+    let site = TestSite::new("dynamodb-replaced-live", &yaml);
+    let _running = site.start("run", &[]);
+    site.until_caught_up(PATIENCE);
+
+    let older = sink.server.items(&sink.table);
+    replace(&sink, Some(&older[..10]));
+    site.wait("the new table has every item", PATIENCE, || {
+        lines(&source.dump(now_us())) == sink.dump(now_us())
+    });
+}
+
+#[test]
+#[ignore = "make test-long"]
 fn changes_made_while_the_stream_was_off_are_resynced() {
     let folder = tempfile::tempdir().unwrap();
     let source = DynamoDb::create("switched-off", &items(40));
