@@ -267,6 +267,10 @@ const SPAWNERS: &[(&str, &str)] = &[
         "an answer is read while the next statement is sent",
     ),
     (
+        "crates/postgres/src/row_reader/open_statements.rs",
+        "a migration must not wait until the next page is taken",
+    ),
+    (
         "crates/postgres/src/session/session_pool.rs",
         "an idle session is closed when it expires",
     ),

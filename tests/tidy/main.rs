@@ -9,6 +9,7 @@ mod docs;
 mod effects;
 mod imports;
 mod lines;
+mod lock_timeouts;
 mod mutants;
 mod proofs;
 mod shape;

@@ -337,7 +337,7 @@ impl ReplicationSlotAdmin for PostgresInspector {
         Box::pin(async {
             let client = self.endpoint.borrow().await?;
             let publication = self.options.publication();
-            admin::publication::withdraw_keyless(
+            admin::publication::withdraw_unwritable(
                 &client,
                 &publication,
                 self.options.manage_publication,
@@ -527,7 +527,11 @@ fn parse_endpoint(
     side: PipelineSide,
 ) -> Result<postgres::PostgresConnector> {
     let endpoint = postgres::PostgresConnector::new(&options(settings, pipeline));
-    endpoint.map_err(|error| error.about(format!("`conn_string` of `{side}`")))
+    let endpoint = endpoint.map_err(|error| error.about(format!("`conn_string` of `{side}`")))?;
+    Ok(match side {
+        PipelineSide::Source => endpoint,
+        PipelineSide::Sink => endpoint.at_destination(),
+    })
 }
 
 fn describe(info: &PostgresConnectionInfo) -> String {

@@ -89,7 +89,7 @@ async fn try_destination(
     options: &PostgresOptions,
     findings: &mut Vec<CheckFinding>,
 ) -> Result<()> {
-    let endpoint = PostgresConnector::new(options)?;
+    let endpoint = PostgresConnector::new(options)?.at_destination();
     findings.extend(transport(&endpoint));
     let (missing, pooler) = tokio::join!(
         create_database::missing(&endpoint, options.database_layout()),

@@ -10,6 +10,7 @@
 //! Each page begins after the last key of the page before, not at a row number. So a row that does not change is read
 //! exactly once, even if other rows come and go. Nothing is written, and every session is read-only.
 
+mod open_statements;
 mod open_transactions;
 mod range_split;
 mod read_plan;
@@ -34,6 +35,7 @@ use parking_lot::Mutex;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::{Row, RowStream};
 
+use self::open_statements::OpenStatements;
 use self::open_transactions::wait_for_open_transactions;
 use self::range_split::RangeBounds;
 use self::read_plan::{ReusableRowBuffers, TableReadPlan, field};
@@ -46,6 +48,7 @@ use crate::connect::PostgresConnector;
 use crate::errors::translate;
 use crate::raw::schema::table_scripts::TableScriptCache;
 use crate::raw::sequences;
+use crate::session::source_locks::{READ_PATIENCE, repeat_while_locked};
 use crate::session::{ExportedSnapshotName, SessionSettings, TypedQueries as _};
 use crate::table_definition::TableDefinition;
 use crate::{PostgresSource, table_fingerprint};
@@ -89,7 +92,7 @@ pub struct PostgresStore {
     left_out: Mutex<Vec<UnsupportedTable>>,
     plans: Mutex<HashMap<String, Arc<TableReadPlan>>>,
     /// Open statements, by range. Only used if the store reads in a snapshot.
-    streams: RangeReaderCache<OpenRowStream>,
+    streams: OpenStatements,
     /// Sorted keys for the next pages, by range. Unused if the store reads in a snapshot.
     runs: RangeReaderCache<SortedKeyRun>,
 }
@@ -182,7 +185,7 @@ impl PostgresStore {
             scripts: None,
             left_out: Mutex::default(),
             plans: Mutex::default(),
-            streams: RangeReaderCache::new(),
+            streams: OpenStatements::new(endpoint),
             runs: RangeReaderCache::new(),
         }
     }
@@ -359,7 +362,8 @@ impl PostgresStore {
                 from pg_partition_tree(o.oid) where isleaf and relid <> o.oid), 0)::int8
               from unnest($1::oid[]) with ordinality as o(oid, place) order by place";
         let failed = |error| translate(&error, "look up the sizes of tables");
-        let rows = client.rows(sql, &[&oids]).await.map_err(failed)?;
+        let read = || async { client.rows(sql, &[&oids]).await.map_err(failed) };
+        let rows = repeat_while_locked(READ_PATIENCE, read).await?;
         client.give_back();
         // The size is null if the table was dropped in the meantime.
         let sizes = rows.iter().map(|row| {
@@ -482,14 +486,10 @@ impl PostgresStore {
     }
 
     async fn select(&self, sql: &str) -> Result<OpenRowStream> {
-        let mut lease = self.sessions.take().await?;
-        lease.busy();
-        let rows = lease
-            .client()
-            .query_typed_raw(sql, Vec::<(i32, _)>::new())
-            .await;
+        let failed = |error| self.read_failed(&error, "read a table");
+        let (lease, rows) = self.sessions.query(sql, &[], failed).await?;
         Ok(OpenRowStream {
-            rows: Box::pin(rows.map_err(|error| self.read_failed(&error, "read a table"))?),
+            rows: Box::pin(rows),
             lease,
         })
     }
@@ -524,13 +524,8 @@ impl PostgresStore {
         let arrays = plan.key_arrays(keys)?;
         let failed =
             |error| self.read_failed(&error, format_args!("get rows of table {:?}", table.name));
-        let mut lease = self.sessions.take().await?;
-        lease.busy();
-        let rows = lease
-            .client()
-            .query_typed_raw(&sql, arrays.iter().zip(types))
-            .await
-            .map_err(failed)?;
+        let parameters: Vec<_> = arrays.iter().map(|array| array as _).zip(types).collect();
+        let (mut lease, rows) = self.sessions.query(&sql, &parameters, failed).await?;
         let mut rows = std::pin::pin!(rows);
         let index = batch.table(&plan.table);
         let mut scratch = ReusableRowBuffers::default();

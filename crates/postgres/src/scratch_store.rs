@@ -52,6 +52,7 @@ impl ScratchDatabases {
     async fn create_database(&self, scratch: &PostgresConnector, mark: &str) -> Result<()> {
         let failed = |error| translate(&error, "create a scratch database");
         let client = PostgresConnector::feed(&self.0)?
+            .at_destination()
             .session(&SessionSettings::ADMIN)
             .await?;
         match client
@@ -91,7 +92,7 @@ impl ScratchStoreFactory for ScratchDatabases {
                 pool: SessionPool::default(),
                 ..self.0.clone()
             };
-            let scratch = PostgresConnector::new(&options)?;
+            let scratch = PostgresConnector::new(&options)?.at_destination();
             self.create_database(&scratch, mark).await?;
 
             let mut store = ScratchStore::new(Arc::new(options));
@@ -144,6 +145,7 @@ impl ScratchStoreFactory for ScratchDatabases {
 
         Box::pin(async {
             let client = PostgresConnector::feed(&self.0)?
+                .at_destination()
                 .session(&SessionSettings::ADMIN)
                 .await?;
             let rows = client.rows(SQL, &[&SCRATCH_PREFIX]).await;
@@ -159,6 +161,7 @@ impl ScratchStoreFactory for ScratchDatabases {
     fn remove<'a>(&'a self, name: &'a str) -> BoxedFuture<'a, ()> {
         Box::pin(async move {
             let client = PostgresConnector::feed(&self.0)?
+                .at_destination()
                 .session(&SessionSettings::ADMIN)
                 .await?;
             let statement = format!("drop database if exists {} with (force)", quoted(name));

@@ -14,9 +14,11 @@ use driftless_core::source::{BoxedFuture, ChangeObserver, ChangeStream, Source};
 use parking_lot::Mutex;
 use tokio_postgres::Client;
 
-use crate::admin::server_settings::{ServerSettings, require_decoding, waits_for};
+use crate::admin::server_settings::{ServerSettings, refuse_synchronous, require_decoding};
 use crate::admin::wal_head::{self, ServerIdentity, WalHeadTracker};
-use crate::admin::{publication, replication_slot, resume_check, snapshot_position};
+use crate::admin::{
+    publication, replication_slot, resume_check, snapshot_position, write_obstacles,
+};
 use crate::catalog::{self, CatalogReadPurpose, ReplicatedTableScope};
 use crate::connect::feed_connections::{ChangeFeedConnections, PreopenedConnections};
 use crate::connect::{PostgresConnector, ReplicationConnection};
@@ -127,7 +129,7 @@ impl PostgresSource {
         let client = self.endpoint.borrow().await?;
         let scope = ReplicatedTableScope::of(&self.options)?;
         let found = self
-            .withdrawing_keyless(
+            .withdrawing_unwritable(
                 &client,
                 catalog::find(&client, &scope, CatalogReadPurpose::Tail),
             )
@@ -186,8 +188,9 @@ impl PostgresSource {
                 );
                 Ok((found?, facts?))
             };
-            let (found, facts) = self.withdrawing_keyless(&client, reading).await?;
+            let (found, facts) = self.withdrawing_unwritable(&client, reading).await?;
             require_decoding(&facts)?;
+            refuse_synchronous(&facts, self.feed.application_name())?;
             Result::Ok((found, facts))
         };
         let was_standby = conn
@@ -231,17 +234,6 @@ impl PostgresSource {
             ancestors: &ancestors,
         };
         let start = resume_check::prove(&server, &name, state.as_ref(), from)?;
-
-        if waits_for(
-            facts.text("synchronous_standby_names"),
-            self.feed.application_name(),
-        ) {
-            tracing::warn!(
-                pipeline = self.options.pipeline,
-                "synchronous_standby_names counts driftless as a standby, so commits at the source may wait for the \
-                 destination: `driftless check` prints the statement that corrects this setting"
-            );
-        }
 
         let binary =
             tables.first().is_some_and(|table| table.binary) && conn.server_version >= 140_000;
@@ -288,9 +280,9 @@ impl PostgresSource {
         )
     }
 
-    /// Takes tables without a key out of the publication, even if `reading` fails. The search for them shares the
-    /// first round trip of `reading`.
-    async fn withdrawing_keyless<T>(
+    /// Takes tables whose updates fail out of the publication, even if `reading` fails. The search for them shares
+    /// the first round trip of `reading`.
+    async fn withdrawing_unwritable<T>(
         &self,
         client: &Client,
         reading: impl Future<Output = Result<T>>,
@@ -300,9 +292,10 @@ impl PostgresSource {
         }
 
         let name = self.options.publication();
-        let (keyless, read) = tokio::join!(publication::keyless_tables(client, &name), reading);
-        if !keyless?.is_empty() {
-            publication::withdraw_keyless(client, &name, true).await?;
+        let (unwritable, read) =
+            tokio::join!(write_obstacles::in_publication(client, &name), reading);
+        if !unwritable?.is_empty() {
+            publication::withdraw_unwritable(client, &name, true).await?;
         }
         read
     }

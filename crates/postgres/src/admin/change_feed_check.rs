@@ -15,13 +15,13 @@ use crate::admin::auth_server_role;
 use crate::admin::server_settings::ServerSettings;
 use crate::connect::PostgresConnector;
 use crate::errors::translate;
-use crate::session::{SessionSettings, TypedQueries as _};
+use crate::session::{LockWait, SessionSettings, TypedQueries as _};
 use crate::sql_name::quoted;
 
 /// LIMIT: a new slot waits for all open transactions, but only after the server has checked all that is asked here. So
 /// the wait can be cut short, and a hanging transaction does not hold up a promotion.
 const PROBE: SessionSettings = SessionSettings {
-    lock: Some(Duration::from_millis(200)),
+    lock: LockWait::Upto(Duration::from_millis(200)),
     ..SessionSettings::ADMIN
 };
 

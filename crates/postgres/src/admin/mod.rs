@@ -1,6 +1,7 @@
 //! Creates and checks what driftless needs at a server.
 //!
 //! - [`replication_slot`] and [`publication`] create, inspect and drop the replication slot and the publication.
+//!   `write_obstacles` finds the tables that must not be published.
 //! - [`wal_head`] finds the end of the server's log. [`snapshot_position`] finds a position from which the server keeps all
 //!   changes.
 //! - `create_database` creates the database of a destination. `endpoint_summary` reads the properties to compare
@@ -22,3 +23,4 @@ pub mod snapshot_position;
 pub(crate) mod switchover_watcher;
 mod timeline_history;
 pub mod wal_head;
+pub(crate) mod write_obstacles;

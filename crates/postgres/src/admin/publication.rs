@@ -1,18 +1,20 @@
 //! Manages the publication of a stream, so that it contains exactly the replicated tables.
 //!
-//! If a published table has no replica identity, the source refuses UPDATEs and DELETEs on it. So driftless adds the
-//! tables and checks their identities in one transaction, while the tables are locked. If a table has no identity,
-//! driftless rolls back. `withdraw_keyless` removes a table that loses its key later. Invariants: the publication
+//! The source refuses UPDATEs and DELETEs of some tables while they are published, see `write_obstacles`. So driftless
+//! adds the tables and checks them in one transaction, while the tables are locked, and rolls back if a write would fail.
+//! `withdraw_unwritable` removes a table that a migration makes unsafe later. Invariants: the publication
 //! never uses FOR ALL TABLES, IN SCHEMA, row filters or column lists. It publishes the changes of a partition under the
 //! root table's name.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use driftless_core::error::{Error, Result};
+use tokio_postgres::Client;
 use tokio_postgres::error::SqlState;
-use tokio_postgres::{Client, Row};
 
-use crate::errors::translate;
+use super::write_obstacles;
+use crate::errors::{LOCKED, translate};
+use crate::session::source_locks::{QUERY_PATIENCE, interrupt_autovacuum, repeat_while_locked};
 use crate::session::{QueryParameters, TypedQueries as _};
 use crate::sql_name::{TableName, quoted};
 
@@ -176,7 +178,7 @@ fn list<'t>(tables: impl IntoIterator<Item = &'t TableName>) -> String {
 ///
 /// # Errors
 /// Config, with the statements to run, if `manage` is off or the role lacks the right. Config, with the tables' names,
-/// if tables lack a usable replica identity. In both cases the publication stays unchanged.
+/// if their updates would fail. In both cases the publication stays unchanged.
 pub async fn ensure(
     client: &Client,
     name: &str,
@@ -184,51 +186,64 @@ pub async fn ensure(
     manage: bool,
 ) -> Result<bool> {
     let wanted: BTreeSet<_> = tables.iter().cloned().collect();
-    let statements = plan(name, inspect(client, name).await?.as_ref(), &wanted)?;
+    let state = inspect(client, name).await?;
+    let statements = plan(name, state.as_ref(), &wanted)?;
     let attempt = format!("set up publication {name}");
     if statements.is_empty() {
-        return require_replica_identity(client, &wanted, &attempt)
+        return require_writable(client, &wanted, &attempt)
             .await
             .map(|()| false);
     }
     let by_hand = statements.join("; ");
     if !manage {
-        require_replica_identity(client, &wanted, &attempt).await?;
+        require_writable(client, &wanted, &attempt).await?;
         return Err(Error::config(format!(
             "cannot {attempt}: manage.publication is off; run: {by_hand}"
         )));
     }
-    let run = async {
+
+    let state = state.unwrap_or_default();
+    let mut added = tables.to_vec();
+    added.retain(|table| !state.streams_all_changes(table));
+    let removed = state.tables.keys().filter(|table| !wanted.contains(table));
+    let locked: Vec<_> = added.iter().chain(removed).cloned().collect();
+    let change = || async {
         // The stream must find the publication in the log before the slot's first position. So the commit must not be
         // asynchronous.
         client.send("begin; set local synchronous_commit = local");
-        client.batch_execute(&by_hand).await
-    };
-    let changed = match run.await {
-        Ok(()) => require_replica_identity(client, &wanted, &attempt).await,
-        Err(error) => {
-            let code = error.code().cloned();
-            let error = translate(&error, &attempt);
-            Err(match code {
-                Some(SqlState::INSUFFICIENT_PRIVILEGE) => Error::config(format!(
-                    "{error}; run as the owner of the tables: {by_hand}"
-                )),
-                // Not a Config error: after the standby is promoted, the role may write.
-                Some(SqlState::READ_ONLY_SQL_TRANSACTION) => Error::refused(error.to_string()),
-                _ => error,
-            })
+        let changed = async {
+            let altered = client.batch_execute(&by_hand).await;
+            altered.map_err(|error| with_remedy(&error, &attempt, &by_hand))?;
+            require_writable(client, &wanted, &attempt).await?;
+            write_obstacles::ask_server(client, &added, &attempt).await
+        };
+        let changed = changed.await;
+        let end = if changed.is_ok() {
+            "commit"
+        } else {
+            "rollback"
+        };
+        let ended = client.batch_execute(end).await;
+        if matches!(&changed, Err(error) if error.code() == Some(LOCKED)) {
+            interrupt_autovacuum(client, &locked).await?;
         }
+        changed.and(ended.map_err(|error| translate(&error, &attempt)))
     };
-    let end = if changed.is_ok() {
-        "commit"
-    } else {
-        "rollback"
-    };
-    let ended = client
-        .batch_execute(end)
-        .await
-        .map_err(|error| translate(&error, &attempt));
-    changed.and(ended).map(|()| true)
+    repeat_while_locked(QUERY_PATIENCE, change).await?;
+    Ok(true)
+}
+
+/// Translates the error of the `statements` that change a publication.
+fn with_remedy(error: &tokio_postgres::Error, attempt: &str, statements: &str) -> Error {
+    let translated = translate(error, attempt);
+    match error.code() {
+        Some(&SqlState::INSUFFICIENT_PRIVILEGE) => Error::config(format!(
+            "{translated}; run as the owner of the tables: {statements}"
+        )),
+        // Not a Config error: after the standby is promoted, the role may write.
+        Some(&SqlState::READ_ONLY_SQL_TRANSACTION) => Error::refused(translated.to_string()),
+        _ => translated,
+    }
 }
 
 /// Removes the publication `name`. Returns whether it existed.
@@ -257,63 +272,37 @@ pub async fn version(client: &Client, name: &str) -> Result<String> {
         .map_err(|error| translate(&error, "inspect a publication"))
 }
 
-/// SQL condition: table `c` has no replica identity. As in the server (RelationGetIndexList), a key counts only if it
-/// is valid, unique and not deferrable. A partitioned table has no rows of its own, so apply the condition to its leaf
-/// partitions.
-const NO_REPLICA_IDENTITY: &str = "c.relkind = 'r' and c.relreplident <> 'f' and not exists ( \
-     select from pg_catalog.pg_index i where i.indrelid = c.oid and i.indisvalid and i.indisunique and i.indimmediate \
-       and case c.relreplident when 'd' then i.indisprimary when 'i' then i.indisreplident else false end)";
-
-/// Finds tables of the publication `name` whose updates and deletes the server refuses, because these tables have lost
-/// their key.
-pub(crate) async fn keyless_tables(client: &Client, name: &str) -> Result<Vec<TableName>> {
-    let sql = format!(
-        "select n.nspname::text, t.relname::text from pg_catalog.pg_publication p \
-           join pg_catalog.pg_publication_rel r on r.prpubid = p.oid join pg_catalog.pg_class t on t.oid = r.prrelid \
-           join pg_catalog.pg_namespace n on n.oid = t.relnamespace \
-         where p.pubname = $1 and (p.pubupdate or p.pubdelete) and exists (select from ( \
-             select t.oid union select relid from pg_catalog.pg_partition_tree(t.oid)) leaf \
-           join pg_catalog.pg_class c using (oid) where {NO_REPLICA_IDENTITY}) order by 1, 2"
-    );
-    names(client.rows(&sql, &[&name]).await)
-}
-
-/// Removes from the publication `name` all tables that have lost their key. While such a table is published, the server
-/// refuses the application's updates of it. Does nothing if `manage` is false, if the role may not alter the
-/// publication, or while another session holds a lock that prevents it.
-pub(crate) async fn withdraw_keyless(client: &Client, name: &str, manage: bool) -> Result<()> {
-    let keyless = if manage {
-        keyless_tables(client, name).await?
-    } else {
-        Vec::new()
-    };
-    if keyless.is_empty() {
+/// Removes from the publication `name` all tables whose updates the server refuses while they are published. Does
+/// nothing if `manage` is false, if the role may not alter the publication, or while another session holds a lock that
+/// prevents it. Cancel-safe.
+pub(crate) async fn withdraw_unwritable(client: &Client, name: &str, manage: bool) -> Result<()> {
+    if !manage {
         return Ok(());
     }
-    let done = alter(client, "2s", &removal_statement(name, &keyless)).await;
+    let unwritable = write_obstacles::in_publication(client, name).await?;
     let ignored = [
         SqlState::INSUFFICIENT_PRIVILEGE,
         SqlState::UNDEFINED_OBJECT,
+        SqlState::UNDEFINED_TABLE,
         SqlState::LOCK_NOT_AVAILABLE,
     ];
-    match done {
-        Ok(()) => tracing::error!(
-            tables = keyless
-                .iter()
-                .map(ToString::to_string)
-                .collect::<Vec<_>>()
-                .join(", "),
-            "some tables have lost their key: driftless removed them from the publication, so that the source accepts \
-             their updates; give them a primary key, and driftless copies them again"
-        ),
-        // Ignore the error: `slot_monitor` looks for such tables again, and logs the statement that an operator must
-        // run.
-        Err(error) if error.code().is_some_and(|code| ignored.contains(code)) => {}
-        Err(error) => {
-            return Err(translate(
-                &error,
-                "take tables without a key out of the publication",
-            ));
+    // Each table has its own transaction, so that one that is locked does not keep the others from being written.
+    for of_table in unwritable.chunk_by(|one, next| one.root == next.root) {
+        let table = std::slice::from_ref(&of_table[0].root);
+        interrupt_autovacuum(client, table).await?;
+        // Without `begin`, the server rolls back after an error by itself. A cancelled future could not do that.
+        let sql = format!(
+            "set local synchronous_commit = local; {}",
+            removal_statement(name, table)
+        );
+        match client.batch_execute(&sql).await {
+            Ok(()) => tracing::error!(
+                "driftless removed a table from the publication, and copies it again once it is corrected: {}",
+                write_obstacles::explain(of_table)
+            ),
+            // `slot_monitor` looks for such tables again, and logs the statement that an operator must run.
+            Err(error) if error.code().is_some_and(|code| ignored.contains(code)) => {}
+            Err(error) => return Err(translate(&error, "take a table out of the publication")),
         }
     }
     Ok(())
@@ -328,7 +317,7 @@ pub(crate) fn removal_statement(name: &str, tables: &[TableName]) -> String {
     )
 }
 
-/// Calls [`withdraw_keyless`], and fails if table `oid` is still published afterwards. The stream calls this when it
+/// Calls [`withdraw_unwritable`], and fails if table `oid` is still published afterwards. The stream calls this when it
 /// receives a change that was made while table `oid` had no key.
 ///
 /// # Errors
@@ -338,14 +327,14 @@ pub(crate) async fn withdraw(
     (name, manage): (&str, bool),
     oid: u32,
 ) -> Result<()> {
-    withdraw_keyless(client, name, manage).await?;
+    withdraw_unwritable(client, name, manage).await?;
     let sql = "select exists (select from pg_catalog.pg_publication_rel r \
          join pg_catalog.pg_publication p on p.oid = r.prpubid where p.pubname = $1 and r.prrelid = $2)";
     let is_published: Result<bool, _> = client.value(sql, &[&name, &oid]).await;
     if !is_published.map_err(|error| translate(&error, "inspect a publication"))? {
         return Ok(());
     }
-    let keyless = keyless_tables(client, name).await?;
+    let keyless = write_obstacles::roots(&write_obstacles::in_publication(client, name).await?);
     if keyless.is_empty() {
         let why = "the table had no key for a while, so the replica lacks some of its changes: a resync follows";
         return Err(Error::position_lost(why));
@@ -357,73 +346,18 @@ pub(crate) async fn withdraw(
     )))
 }
 
-/// Runs the statements `sql` in one transaction. Cancel-safe.
-///
-/// Sends all statements as one query, without `begin`. The server runs such a query as one transaction, and rolls it
-/// back after an error. With `begin`, the client would have to send `rollback`. A cancelled future cannot do that, so
-/// the session would stay in a failed transaction.
-async fn alter(
-    client: &Client,
-    lock_timeout: &str,
-    sql: &str,
-) -> Result<(), tokio_postgres::Error> {
-    client
-        .batch_execute(&format!("set local lock_timeout = '{lock_timeout}'; {sql}"))
-        .await
-}
-
-/// Finds the tables in `tables`, and their partitions, whose updates would fail if they were published.
-pub(crate) async fn without_identity(
-    client: &Client,
-    tables: &BTreeSet<TableName>,
-) -> Result<Vec<TableName>> {
-    let (schemas, names_of): (Vec<_>, Vec<_>) = tables
-        .iter()
-        .map(|t| (t.schema.as_str(), t.name.as_str()))
-        .unzip();
-    let sql = format!(
-        "with wanted as (select c.oid from unnest($1::text[], $2::text[]) w(s, t) join pg_catalog.pg_namespace n on \
-         n.nspname = w.s join pg_catalog.pg_class c on c.relnamespace = n.oid and c.relname = w.t), leaves as (select \
-         oid from wanted union select p.relid from wanted, pg_catalog.pg_partition_tree(wanted.oid) p) select \
-         n.nspname::text, c.relname::text from leaves join pg_catalog.pg_class c using (oid) join \
-         pg_catalog.pg_namespace n on n.oid = c.relnamespace where {NO_REPLICA_IDENTITY} order by 1, 2"
-    );
-    names(client.rows(&sql, &[&schemas, &names_of]).await)
-}
-
-fn names(rows: Result<Vec<Row>, tokio_postgres::Error>) -> Result<Vec<TableName>> {
-    let name = |row: &Row| {
-        Ok(TableName {
-            schema: row.try_get(0)?,
-            name: row.try_get(1)?,
-        })
-    };
-    let names = rows.and_then(|rows| {
-        rows.iter()
-            .map(name)
-            .collect::<Result<_, tokio_postgres::Error>>()
-    });
-    names.map_err(|error| translate(&error, "check the replica identity of tables"))
-}
-
-async fn require_replica_identity(
+async fn require_writable(
     client: &Client,
     tables: &BTreeSet<TableName>,
     attempt: &str,
 ) -> Result<()> {
-    let keyless: Vec<_> = without_identity(client, tables)
-        .await?
-        .iter()
-        .map(ToString::to_string)
-        .collect();
-    if keyless.is_empty() {
+    let unpublishable = write_obstacles::in_tables(client, tables).await?;
+    if unpublishable.is_empty() {
         return Ok(());
     }
     Err(Error::config(format!(
-        "cannot {attempt}: these tables have no replica identity, so the source would refuse their updates and \
-         deletes: {}; give each a primary key that is not deferrable, or run: alter table <table> replica identity \
-         full",
-        keyless.join(", ")
+        "cannot {attempt}: {}",
+        write_obstacles::explain(&unpublishable)
     )))
 }
 

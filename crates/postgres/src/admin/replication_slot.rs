@@ -158,7 +158,8 @@ const BUSY_SLOT_POLLS: (u32, Duration) = (10, Duration::from_millis(500));
 /// Terminates the slot's reader if the reader has sent no status for 15 seconds. A running driftless sends a status at
 /// least every ten seconds. Has no effect if the role lacks `pg_read_all_stats`, and so cannot see the reader's state.
 const TERMINATE_SILENT_READER: &str = "select pg_catalog.pg_terminate_backend(pid) from pg_catalog.pg_stat_replication \
-     where pid = $1 and state is not null and coalesce(reply_time, backend_start) < pg_catalog.now() - interval '15 seconds'";
+     where pid = $1 and application_name = $2 and state is not null \
+       and coalesce(reply_time, backend_start) < pg_catalog.now() - interval '15 seconds'";
 
 /// Waits up to five seconds for an earlier process of this stream to release the slot, and returns the slot's state.
 /// Terminates the session of that process if it has gone silent (suspended, or cut off from the network).
@@ -175,7 +176,10 @@ pub(crate) async fn wait_until_free(
         else {
             return Ok(state);
         };
-        match client.rows(TERMINATE_SILENT_READER, &[pid]).await {
+        match client
+            .rows(TERMINATE_SILENT_READER, &[pid, &application_name])
+            .await
+        {
             // Without an SQLSTATE, the connection is broken. Otherwise wait, even if the role may not end the session.
             Err(error) if error.code().is_none() => {
                 return Err(translate(&error, "end the session of an earlier process"));

@@ -14,6 +14,7 @@ use tokio_postgres::error::SqlState;
 use crate::admin::{replication_slot, wal_head};
 use crate::errors::translate;
 use crate::session::TypedQueries as _;
+use crate::session::source_locks::{QUERY_PATIENCE, repeat_while_locked};
 use crate::wire::Lsn;
 use crate::{PostgresConnector, PostgresOptions};
 
@@ -175,14 +176,16 @@ pub(crate) async fn next_transaction(
     }
 
     let client = endpoint.borrow().await?;
-    let ids = client.values::<i64>(SQL, &[]).await;
+    let read = || async {
+        match client.values::<i64>(SQL, &[]).await {
+            Ok(ids) => Ok(ids.first().and_then(|id| u64::try_from(*id).ok())),
+            Err(error) if is_missing(&error) => Ok(None),
+            Err(error) => Err(translate(&error, "read the id of the next transaction")),
+        }
+    };
+    let next = repeat_while_locked(QUERY_PATIENCE, read).await;
     client.give_back();
-
-    match ids {
-        Ok(ids) => Ok(ids.first().and_then(|id| u64::try_from(*id).ok())),
-        Err(error) if is_missing(&error) => Ok(None),
-        Err(error) => Err(translate(&error, "read the id of the next transaction")),
-    }
+    next
 }
 
 /// Returns whether Teleport's table has rows, and none that is older than the `transaction`. A cluster leaves its name
@@ -197,13 +200,17 @@ pub(crate) async fn is_reloaded_since(
     // A row has its transaction's id without the epoch.
     let id = (transaction % (1 << 32)).to_string();
     let client = endpoint.borrow().await?;
-    let answer = client.value(SQL, &[&id.as_str()]).await;
+    let read = || async {
+        match client.value(SQL, &[&id]).await {
+            Err(error) if is_missing(&error) => Ok(false),
+            answer => {
+                answer.map_err(|error| translate(&error, "read the age of the source's rows"))
+            }
+        }
+    };
+    let is_reloaded = repeat_while_locked(QUERY_PATIENCE, read).await;
     client.give_back();
-
-    match answer {
-        Err(error) if is_missing(&error) => Ok(false),
-        answer => answer.map_err(|error| translate(&error, "read the age of the source's rows")),
-    }
+    is_reloaded
 }
 
 /// Whether the server lacks a function, as a managed service may.

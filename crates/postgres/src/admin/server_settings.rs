@@ -264,13 +264,7 @@ pub(crate) fn require_decoding(facts: &ServerSettings) -> Result<()> {
     } else {
         ErrorKind::Refused
     };
-    Err(Error::new(
-        error_kind,
-        format!(
-            "cannot follow PostgreSQL: {}; {}",
-            finding.what, finding.advice
-        ),
-    ))
+    Err(cannot_follow(error_kind, &finding))
 }
 
 /// Reports an error if the stream's slot leaves none for the next auth server. One starts before another has stopped, and
@@ -289,7 +283,7 @@ pub(crate) fn last_slot(facts: &ServerSettings, layout: DataLayout) -> Option<Ch
 
 /// Whether commits at a server may wait until the client `application_name` confirms them. `standbys` is the server's
 /// `synchronous_standby_names`. Syntax: <https://www.postgresql.org/docs/current/runtime-config-replication.html>.
-pub(crate) fn waits_for(standbys: &str, application_name: &str) -> bool {
+fn waits_for(standbys: &str, application_name: &str) -> bool {
     let is_ours = |name: &str| name == "*" || name.eq_ignore_ascii_case(application_name);
     standbys
         .split('"')
@@ -302,15 +296,33 @@ pub(crate) fn waits_for(standbys: &str, application_name: &str) -> bool {
         })
 }
 
-/// Reports an error if the source treats driftless as a synchronous standby, so that commits wait for the destination.
+/// Reports an error if the source would treat driftless as a synchronous standby. A standby never waits for its readers.
 pub(crate) fn synchronous(facts: &ServerSettings, application_name: &str) -> Option<CheckFinding> {
-    waits_for(facts.text("synchronous_standby_names"), application_name).then(|| {
+    let is_awaited =
+        !facts.standby && waits_for(facts.text("synchronous_standby_names"), application_name);
+    is_awaited.then(|| {
         CheckFinding::error(
-            "synchronous_standby_names includes driftless: commits at the source may wait for the destination, and \
-             hang while the destination is unreachable",
+            "synchronous_standby_names includes driftless, so the source would confirm commits that no standby has, \
+             and they would hang while the destination is unreachable",
             facts.how_to_set("synchronous_standby_names", "'FIRST 1 (<names of the standbys>)'", false),
         )
     })
+}
+
+/// Fails if the source would treat a stream of `application_name` as a synchronous standby.
+pub(crate) fn refuse_synchronous(facts: &ServerSettings, application_name: &str) -> Result<()> {
+    match synchronous(facts, application_name) {
+        Some(finding) => Err(cannot_follow(ErrorKind::Refused, &finding)),
+        None => Ok(()),
+    }
+}
+
+fn cannot_follow(error_kind: ErrorKind, finding: &CheckFinding) -> Error {
+    let CheckFinding { what, advice, .. } = finding;
+    Error::new(
+        error_kind,
+        format!("cannot follow PostgreSQL: {what}; {advice}"),
+    )
 }
 
 /// Checks the limits for the WAL of a slot. Without a limit, a stopped stream can fill the source's disk.

@@ -17,7 +17,9 @@ use tokio_postgres::Client;
 
 use crate::admin::publication;
 use crate::admin::replication_slot::{self, ReplicationSlotState};
-use crate::admin::server_settings::{ServerSettings, last_slot, require_decoding};
+use crate::admin::server_settings::{
+    ServerSettings, last_slot, refuse_synchronous, require_decoding,
+};
 use crate::admin::wal_head::{self, ServerIdentity};
 use crate::connect::PostgresConnector;
 use crate::connect::feed_connections::ChangeFeedConnections;
@@ -71,6 +73,7 @@ pub async fn snapshot_position(
     let slot = async {
         let facts = ServerSettings::read(client, &name).await?;
         require_decoding(&facts)?;
+        refuse_synchronous(&facts, endpoint.application_name())?;
         if !followed {
             let state =
                 replication_slot::wait_until_free(client, &name, endpoint.application_name())

@@ -13,8 +13,6 @@ mod column_types;
 mod row_key_choice;
 mod table_pattern;
 
-use std::time::{Duration, Instant};
-
 pub(crate) use catalog_statements::version;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::DataLayout;
@@ -26,6 +24,7 @@ use crate::errors::LOCKED;
 use crate::kv_row;
 use crate::options::PostgresOptions;
 use crate::session::TypedQueries as _;
+use crate::session::source_locks::{self, QUERY_PATIENCE, repeat_while_locked};
 use crate::table_definition::TableDefinition;
 
 /// Expands to SQL that names the equality of the B-tree operator class `oc` for which `$condition` holds, or is null if
@@ -291,22 +290,19 @@ async fn in_transaction<T, F: Future<Output = Result<T>>>(
     client: &Client,
     work: impl Fn() -> F,
 ) -> Result<T> {
-    /// LIMIT: how long a table may be locked before that is reported.
-    const PATIENCE: Duration = Duration::from_secs(10);
-    let begun = Instant::now();
-    loop {
-        client.send(
-            "begin isolation level repeatable read read only; set local lock_timeout = '100ms'",
-        );
-        let result = Box::pin(work()).await;
+    let begin = format!(
+        "begin isolation level repeatable read read only; {}",
+        source_locks::give_way_in_transaction()
+    );
+    let attempt = || async {
+        client.send(&begin);
+        let result = work().await;
         client.send("rollback");
-        match result {
-            Err(error) if error.code() == Some(LOCKED) && begun.elapsed() < PATIENCE => {}
-            Err(error) if error.code() == Some(LOCKED) => {
-                return Err(locked(client).await.unwrap_or(error));
-            }
-            result => return result,
-        }
+        result
+    };
+    match repeat_while_locked(QUERY_PATIENCE, attempt).await {
+        Err(error) if error.code() == Some(LOCKED) => Err(locked(client).await.unwrap_or(error)),
+        result => result,
     }
 }
 

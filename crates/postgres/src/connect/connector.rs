@@ -35,7 +35,9 @@ use crate::connect::{cloud_token, dsn_parser, passfile, service_file};
 use crate::errors::{self, translate};
 use crate::options::{AuthMode, PostgresOptions};
 use crate::session::session_settings::{assign, assign_in_process};
-use crate::session::{PooledSession, SessionPool, SessionSettings, TypedQueries as _};
+use crate::session::{
+    LockWait, PooledSession, ServerProcess, SessionPool, SessionSettings, TypedQueries as _,
+};
 
 /// A PostgreSQL database to connect to: the parsed connection string, and how to log in. Cheap to clone.
 #[derive(Clone)]
@@ -54,6 +56,8 @@ struct PostgresConnectorInner {
     limits: PeerTimeouts,
     /// The endpoint of `change_feed_conn_string`, if that is set and this is the one of `conn_string`.
     feed: Option<PostgresConnector>,
+    /// Whether sessions may wait for locks as their settings say. Otherwise they give way to the application.
+    is_destination: bool,
     /// For [`AuthMode::AwsRds`].
     aws: Arc<OnceCell<driftless_aws::SharedAwsConfig>>,
 }
@@ -61,10 +65,7 @@ struct PostgresConnectorInner {
 /// A new session that has its settings.
 struct ConfiguredSession {
     client: Client,
-    /// The id of its server process.
-    pid: i32,
-    /// When its server was started.
-    started: SystemTime,
+    process: ServerProcess,
     pooler: PoolerKind,
 }
 
@@ -138,8 +139,29 @@ impl PostgresConnector {
             login,
             limits,
             feed: None,
+            is_destination: false,
             aws: Arc::default(),
         }))
+    }
+
+    /// Returns this endpoint as a destination, where no application runs that its statements would have to give way to.
+    pub(crate) fn at_destination(&self) -> Self {
+        Self(Arc::new(PostgresConnectorInner {
+            is_destination: true,
+            feed: self.0.feed.as_ref().map(Self::at_destination),
+            ..(*self.0).clone()
+        }))
+    }
+
+    /// Returns the settings that a session gets if it asks for `wanted`.
+    fn allowed_settings(&self, wanted: SessionSettings) -> SessionSettings {
+        if self.0.is_destination {
+            return wanted;
+        }
+        SessionSettings {
+            lock: LockWait::GiveWay,
+            ..wanted
+        }
     }
 
     /// Returns how long the server may take to answer.
@@ -237,14 +259,16 @@ impl PostgresConnector {
 
     async fn log_in(&self, session: &SessionSettings) -> Result<ConfiguredSession> {
         let prepared = self.prepare_session(session).await?;
-        self.0.pool.note_server(&self.0.login, prepared.started);
+        self.0
+            .pool
+            .note_server(&self.0.login, prepared.process.server_started);
         Ok(prepared)
     }
 
     /// Each step has its own limit of time, because a further login between them may have to try several servers.
     async fn prepare_session(&self, session: &SessionSettings) -> Result<ConfiguredSession> {
         let (client, mut settings) = self.connect(&DriverLogin).await?;
-        settings.extend(session.assignments());
+        settings.extend(self.allowed_settings(*session).assignments());
         let failed = |error| translate(&error, PREPARE);
 
         let pid = announced_pid(&client)
@@ -255,8 +279,7 @@ impl PostgresConnector {
         if let Some(row) = self.in_login_time(Box::pin(assigning)).await? {
             return Ok(ConfiguredSession {
                 client,
-                pid,
-                started: row.try_get("started").map_err(failed)?,
+                process: ServerProcess::of_row(&row).map_err(failed)?,
                 pooler: PoolerKind::Absent,
             });
         }
@@ -284,18 +307,12 @@ impl PostgresConnector {
             error.during(format!("use PostgreSQL at {}", self.0.info.targets[0]))
         })?;
 
-        let assigning = async {
-            client
-                .batch_execute(&assign(&settings))
-                .await
-                .map_err(failed)?;
-            tokio::try_join!(pooler_detection::server_pid(&client), start_time(&client))
-        };
-        let (pid, started) = self.in_login_time(Box::pin(assigning)).await?;
+        let sql = format!("{}, {}", assign(&settings), ServerProcess::COLUMNS);
+        let assigning = async { client.row(&sql, &[]).await.map_err(failed) };
+        let row = self.in_login_time(Box::pin(assigning)).await?;
         Ok(ConfiguredSession {
             client,
-            pid,
-            started,
+            process: ServerProcess::of_row(&row).map_err(failed)?,
             pooler: PoolerKind::SessionMode,
         })
     }
@@ -320,6 +337,7 @@ impl PostgresConnector {
     /// The same with other `settings`.
     pub(crate) async fn borrow_as(&self, settings: SessionSettings) -> Result<PooledSession> {
         let PostgresConnectorInner { pool, login, .. } = &*self.0;
+        let settings = self.allowed_settings(settings);
         let Some(mut session) = pool.take(login) else {
             return self.log_in_for_pool(settings).await;
         };
@@ -341,16 +359,11 @@ impl PostgresConnector {
     }
 
     async fn log_in_for_pool(&self, settings: SessionSettings) -> Result<PooledSession> {
+        let settings = self.allowed_settings(settings);
         let ConfiguredSession {
-            client,
-            pid,
-            started,
-            ..
+            client, process, ..
         } = self.log_in(&settings).await?;
-        Ok(self
-            .0
-            .pool
-            .adopt(&self.0.login, settings, client, pid, started))
+        Ok(self.0.pool.adopt(&self.0.login, settings, client, process))
     }
 
     /// Returns the pool in which this endpoint's sessions wait.

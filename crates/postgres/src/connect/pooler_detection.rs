@@ -30,7 +30,7 @@ pub(crate) enum PoolerKind {
 }
 
 /// Returns the id of the server process that answers `client` now.
-pub(super) async fn server_pid(client: &Client) -> Result<i32> {
+async fn server_pid(client: &Client) -> Result<i32> {
     let pid = client
         .value("select pg_catalog.pg_backend_pid()", &[])
         .await;

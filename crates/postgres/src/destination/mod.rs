@@ -60,7 +60,7 @@ impl DestinationDatabase {
             is_schema_manual,
             ..
         } = *options;
-        let endpoint = PostgresConnector::new(options)?;
+        let endpoint = PostgresConnector::new(options)?.at_destination();
         let (generation, fitted, source) = Default::default();
         Ok(Self {
             endpoint,

@@ -8,6 +8,7 @@ use tokio_postgres::Client;
 
 use crate::admin::replication_slot::{self, WalRetentionLevel};
 use crate::admin::server_settings::{HostingProvider, ServerSettings};
+use crate::admin::write_obstacles::{self, UnpublishableRelation};
 use crate::admin::{publication, snapshot_position};
 use crate::catalog::{self, CatalogReadPurpose, ReplicatedTableScope};
 use crate::connect::PostgresConnector;
@@ -119,7 +120,7 @@ pub(crate) async fn tables(
     options: &PostgresOptions,
 ) -> Result<Vec<CheckFinding>> {
     let scope = ReplicatedTableScope::of(options)?;
-    let mut findings = keyless_tables(client, options).await?;
+    let mut findings = unwritable_tables(client, options).await?;
     let found = catalog::find(client, &scope, CatalogReadPurpose::Tail).await?;
     findings.extend(found.refused.iter().map(|refusal| {
         let leave_out = format!(
@@ -131,11 +132,23 @@ pub(crate) async fn tables(
             leave_out,
         )
     }));
-    let wanted: BTreeSet<_> = found
+    let mut wanted: BTreeSet<_> = found
         .tables
         .iter()
         .map(TableDefinition::table_name)
         .collect();
+    let unpublishable = write_obstacles::in_tables(client, &wanted).await?;
+    findings.extend(unpublishable.iter().map(|one| {
+        let what = format!(
+            "table {}: {}, so the source refuses its updates and deletes if it is published",
+            one.relation.text(),
+            one.obstacle.cause()
+        );
+        CheckFinding::error(what, one.obstacle.fix(&one.relation) + ";")
+    }));
+    for table in write_obstacles::roots(&unpublishable) {
+        wanted.remove(&table);
+    }
     if wanted.is_empty() {
         return Ok(findings);
     }
@@ -197,21 +210,26 @@ pub(crate) async fn tables(
     Ok(findings)
 }
 
-/// Finds published tables whose updates the server refuses, because they have lost their key.
-async fn keyless_tables(client: &Client, options: &PostgresOptions) -> Result<Vec<CheckFinding>> {
+/// Finds published tables whose updates the server refuses.
+async fn unwritable_tables(
+    client: &Client,
+    options: &PostgresOptions,
+) -> Result<Vec<CheckFinding>> {
     let name = options.publication();
-    let finding = |table: TableName| {
-        let why = format!(
-            "its updates and deletes fail now, because it has lost its key and is in publication {name}"
+    let finding = |one: UnpublishableRelation| {
+        let what = format!(
+            "table {}: its updates and deletes fail now, because it is in publication {name} and {}",
+            one.root.text(),
+            one.obstacle.cause()
         );
-        let what = format!("table {}: {why}", table.text());
-        CheckFinding::error(what, publication::removal_statement(&name, &[table]) + ";")
+        CheckFinding::error(
+            what,
+            publication::removal_statement(&name, &[one.root]) + ";",
+        )
     };
-    Ok(publication::keyless_tables(client, &name)
-        .await?
-        .into_iter()
-        .map(finding)
-        .collect())
+    let mut unwritable = write_obstacles::in_publication(client, &name).await?;
+    unwritable.dedup_by(|one, before| one.root == before.root);
+    Ok(unwritable.into_iter().map(finding).collect())
 }
 
 struct TablePrivileges {

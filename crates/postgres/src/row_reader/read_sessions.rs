@@ -3,15 +3,20 @@
 //! A session that was in use during an error is not reused. If a caller stops reading a query's result early, its lease
 //! terminates the query from another session. Otherwise the server would finish a large query whose result is no longer
 //! needed.
+//!
+//! Invariant: a session that is not lent holds no lock on a table, even while it stays in its snapshot.
 
 use std::sync::Arc;
 
 use driftless_core::error::{Error, Result};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tokio_postgres::Client;
+use tokio_postgres::error::SqlState;
+use tokio_postgres::types::{ToSql, Type};
+use tokio_postgres::{Client, RowStream};
 
 use crate::connect::PostgresConnector;
 use crate::errors::translate;
+use crate::session::source_locks::{READ_PATIENCE, repeat_while_locked};
 use crate::session::{ExportedSnapshotName, PooledSession, SessionSettings, TypedQueries as _};
 
 /// A share of the pool: read-only sessions that all have the same view of the data.
@@ -86,6 +91,30 @@ impl SnapshotSessions {
         })
     }
 
+    /// Starts a query in a session of the pool, which stays busy until the caller has read all rows. While the table
+    /// is locked, gives way and tries again.
+    pub(crate) async fn query(
+        &self,
+        sql: &str,
+        parameters: &[(&(dyn ToSql + Sync), Type)],
+        failed: impl Fn(tokio_postgres::Error) -> Error,
+    ) -> Result<(SnapshotSession, RowStream)> {
+        let attempt = || async {
+            let mut lease = self.take().await?;
+            lease.busy();
+            let asking = lease.client().query_typed_raw(sql, parameters.to_vec());
+            match asking.await {
+                Ok(rows) => Ok((lease, rows)),
+                Err(error) => {
+                    // After a lock timeout, the session can be used again.
+                    lease.busy = error.code() != Some(&SqlState::LOCK_NOT_AVAILABLE);
+                    Err(failed(error))
+                }
+            }
+        };
+        repeat_while_locked(READ_PATIENCE, attempt).await
+    }
+
     async fn borrow(&self) -> Result<PooledSession> {
         let endpoint = &self.0.endpoint;
         let Some((snapshot, _)) = &self.0.snapshot else {
@@ -97,7 +126,7 @@ impl SnapshotSessions {
 
         let mut session = endpoint.borrow_as(SessionSettings::READ).await?;
         let begin = format!(
-            "begin isolation level repeatable read read only; set transaction snapshot '{}'",
+            "begin isolation level repeatable read read only; set transaction snapshot '{}'; savepoint unlocked",
             snapshot.as_str()
         );
         // If this fails, the session that held the snapshot is gone, and the snapshot with it.
@@ -111,10 +140,19 @@ impl SnapshotSessions {
 }
 
 impl SnapshotSession {
-    pub(crate) fn client(&self) -> &Client {
+    fn member(&self) -> &PooledSession {
         self.member
             .as_ref()
             .expect("a lease must have its session until it is dropped")
+    }
+
+    pub(crate) fn client(&self) -> &Client {
+        self.member()
+    }
+
+    /// Returns the id of the session's server process.
+    pub(crate) fn pid(&self) -> i32 {
+        self.member().process.pid
     }
 
     /// Marks the session as busy with a query. Until [`SnapshotSession::idle`], dropping the lease ends the session and its
@@ -135,22 +173,20 @@ impl Drop for SnapshotSession {
             return;
         };
         if !self.busy {
+            if member.snapshot.is_some() {
+                member.send("rollback to unlocked");
+            }
             if self.is_reusable {
                 member.give_back();
             }
             return;
         }
         let endpoint = self.sessions.0.endpoint.clone();
-        let pid = member.pid;
         // Without a runtime, the process is about to exit. The server then ends the query at its next write.
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
             runtime.spawn(async move {
                 if let Ok(client) = endpoint.session(&SessionSettings::ADMIN).await {
-                    drop(
-                        client
-                            .rows("select pg_catalog.pg_terminate_backend($1)", &[&pid])
-                            .await,
-                    );
+                    drop(member.process.terminate(&client).await);
                 }
                 drop(member);
             });

@@ -49,6 +49,11 @@ impl<T> RangeReaderCache<T> {
         });
     }
 
+    /// Drops the readers that are not `wanted`.
+    pub(crate) fn retain(&self, wanted: impl Fn(&T) -> bool) {
+        self.0.lock().retain(|open| wanted(&open.reader));
+    }
+
     /// Drops the reader of a range, because another scan of it begins.
     pub(crate) fn end(&self, range: &str) {
         drop(self.take(range, &Position::Start));

@@ -24,6 +24,7 @@ use super::{MAX_SKIPPED, PostgresStore};
 use crate::connect::PostgresConnector;
 use crate::errors::translate;
 use crate::session::TypedQueries as _;
+use crate::session::source_locks::{READ_PATIENCE, repeat_while_locked};
 
 /// LIMIT: how long the server keeps the sorted keys of an idle scan. If a slow sink delays the next page for longer,
 /// the server sorts again. Servers before version 14 have no such limit. There an abandoned run stays until the next
@@ -68,7 +69,8 @@ impl SortedKeyRun {
                 format_args!("sort the keys of table {:?}", plan.table.name),
             )
         };
-        lease.client().batch_execute(&sql).await.map_err(failed)?;
+        let declare = || async { lease.client().batch_execute(&sql).await.map_err(failed) };
+        repeat_while_locked(READ_PATIENCE, declare).await?;
         lease.idle();
         Ok(Self {
             lease,
@@ -173,13 +175,8 @@ impl PostgresStore {
                 format_args!("read a page of table {:?}", plan.table.name),
             )
         };
-        let mut lease = self.sessions.take().await?;
-        lease.busy();
-        let rows = lease
-            .client()
-            .query_typed_raw(&sql, arrays.iter().zip(types))
-            .await
-            .map_err(failed)?;
+        let parameters: Vec<_> = arrays.iter().map(|array| array as _).zip(types).collect();
+        let (mut lease, rows) = self.sessions.query(&sql, &parameters, failed).await?;
         let mut rows = std::pin::pin!(rows);
         let before = batch.len();
         let table = batch.table(&plan.table);

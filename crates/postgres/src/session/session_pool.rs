@@ -15,8 +15,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use tokio_postgres::Client;
 
-use super::SessionSettings;
-use super::TypedQueries as _;
+use super::{ServerProcess, SessionSettings, TypedQueries as _};
 
 /// LIMIT: how long after its login a session may be reused. After that, driftless notices that a host name leads to
 /// another server.
@@ -64,13 +63,10 @@ impl PartialEq for ExportedSnapshotName {
 /// A session in use. Dropping it closes the session, because a query or a transaction may still be open.
 pub struct PooledSession {
     client: Client,
-    /// The id of the session's server process.
-    pub(crate) pid: i32,
+    pub(crate) process: ServerProcess,
     pub(crate) settings: SessionSettings,
     /// What it has logged in to, and as whom.
     login: Arc<str>,
-    /// When its server was started.
-    started: SystemTime,
     expires: Instant,
     /// The snapshot in which its open transaction reads.
     pub(crate) snapshot: Option<ExportedSnapshotName>,
@@ -88,7 +84,7 @@ impl SessionPool {
         let index = idle.iter().rposition(|session| {
             session.snapshot.is_none()
                 && *session.login == *login
-                && session.started == server.started
+                && session.process.server_started == server.started
         })?;
 
         server.last_use = Instant::now();
@@ -114,22 +110,19 @@ impl SessionPool {
         }
     }
 
-    /// Lets a new session return to this pool for [`LIFE`]. It has the process `pid` of a server that was `started`
-    /// then.
+    /// Lets a new session return to this pool for [`LIFE`].
     pub(crate) fn adopt(
         &self,
         login: &Arc<str>,
         settings: SessionSettings,
         client: Client,
-        pid: i32,
-        started: SystemTime,
+        process: ServerProcess,
     ) -> PooledSession {
         let pool = Arc::downgrade(&self.idle);
         let expires = Instant::now() + LIFE;
         let session = PooledSession {
             client,
-            pid,
-            started,
+            process,
             settings,
             login: Arc::clone(login),
             expires,

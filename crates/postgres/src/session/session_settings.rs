@@ -6,7 +6,9 @@
 
 use std::time::Duration;
 
-/// Names and values of a server's parameters. Neither comes from outside, so they need no quoting.
+use super::{ServerProcess, source_locks};
+
+/// Names of a server's parameters, and their values as SQL. Neither comes from outside.
 pub(crate) type ParameterAssignments = Vec<(&'static str, String)>;
 
 /// Returns the query that makes `assignments` for the rest of the session.
@@ -17,18 +19,28 @@ pub(crate) fn assign(assignments: &ParameterAssignments) -> String {
 
     let calls: Vec<_> = assignments
         .iter()
-        .map(|(name, value)| format!("pg_catalog.set_config('{name}', '{value}', false)"))
+        .map(|(name, value)| format!("pg_catalog.set_config('{name}', {value}, false)"))
         .collect();
     format!("select {}, {SKIP_OUR_SCHEMA}", calls.join(", "))
 }
 
 /// Like [`assign`], but only in the server process `pid`. In any other, the query changes nothing and has no row.
-/// Its column `started` tells the server from its copies.
+/// The row has [`ServerProcess::COLUMNS`].
 pub(crate) fn assign_in_process(assignments: &ParameterAssignments, pid: i32) -> String {
     format!(
-        "{}, pg_catalog.pg_postmaster_start_time() as started where pg_catalog.pg_backend_pid() = {pid}",
-        assign(assignments)
+        "{}, {} where pg_catalog.pg_backend_pid() = {pid}",
+        assign(assignments),
+        ServerProcess::COLUMNS
     )
+}
+
+/// How long a statement waits for a lock.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LockWait {
+    /// So briefly that the other session never loses a deadlock. The connector imposes this on every session at a source.
+    GiveWay,
+    /// At most this long.
+    Upto(Duration),
 }
 
 /// Settings of one session. `None` means no timeout, whatever the server's default is.
@@ -36,8 +48,8 @@ pub(crate) fn assign_in_process(assignments: &ParameterAssignments, pid: i32) ->
 pub struct SessionSettings {
     /// Longest time that a statement may take.
     pub statement: Option<Duration>,
-    /// Longest time to wait for a lock.
-    pub lock: Option<Duration>,
+    /// Longest time to wait for a lock at a destination.
+    pub lock: LockWait,
     /// Longest time that a transaction may be idle. This limits how long a suspended process holds its locks.
     pub idle_in_transaction: Option<Duration>,
     /// Whether transactions are read-only by default.
@@ -49,7 +61,7 @@ impl SessionSettings {
     // LIMIT: a catalog query that takes longer is blocked by another session. Report that instead of waiting.
     pub const ADMIN: Self = Self {
         statement: Some(Duration::from_secs(60)),
-        lock: Some(Duration::from_secs(10)),
+        lock: LockWait::Upto(Duration::from_secs(10)),
         idle_in_transaction: Some(Duration::from_secs(60)),
         read_only: false,
     };
@@ -58,7 +70,7 @@ impl SessionSettings {
     /// pause for long between two pages.
     pub const READ: Self = Self {
         statement: None,
-        lock: Some(Duration::from_secs(60)),
+        lock: LockWait::Upto(Duration::from_secs(60)),
         idle_in_transaction: None,
         read_only: true,
     };
@@ -68,7 +80,7 @@ impl SessionSettings {
     // process takes over the lane, it ends that session sooner. The writer raises the timeout to five minutes.
     pub const WRITE: Self = Self {
         statement: None,
-        lock: Some(Duration::from_secs(60)),
+        lock: LockWait::Upto(Duration::from_secs(60)),
         idle_in_transaction: Some(Duration::from_secs(60)),
         read_only: false,
     };
@@ -105,21 +117,29 @@ impl SessionSettings {
         }
         settings
             .into_iter()
-            .map(|(name, value)| (name, value.to_owned()))
+            .map(|(name, value)| (name, format!("'{value}'")))
             .collect()
     }
 
     /// Returns these settings as the server names them.
     pub(crate) fn assignments(&self) -> ParameterAssignments {
-        let ms = |limit: Option<Duration>| limit.map_or(0, |limit| limit.as_millis()).to_string();
+        let ms =
+            |limit: Option<Duration>| format!("'{}'", limit.map_or(0, |limit| limit.as_millis()));
+        let lock = match self.lock {
+            LockWait::GiveWay => source_locks::SHORT_TIMEOUT.to_owned(),
+            LockWait::Upto(limit) => ms(Some(limit)),
+        };
         vec![
             ("statement_timeout", ms(self.statement)),
-            ("lock_timeout", ms(self.lock)),
+            ("lock_timeout", lock),
             (
                 "idle_in_transaction_session_timeout",
                 ms(self.idle_in_transaction),
             ),
-            ("default_transaction_read_only", self.read_only.to_string()),
+            (
+                "default_transaction_read_only",
+                format!("'{}'", self.read_only),
+            ),
         ]
     }
 }

@@ -32,6 +32,7 @@ parameters! {
     OID_ARRAY: &[u32], Vec<u32>;
     TEXT: &str, String;
     TEXT_ARRAY: Vec<&str>, Vec<String>, Vec<Option<String>>;
+    TIMESTAMPTZ: std::time::SystemTime;
 }
 
 pub(crate) type QueryParameters<'a> = &'a [&'a dyn TypedParameter];

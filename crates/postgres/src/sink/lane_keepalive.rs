@@ -16,7 +16,7 @@ use tokio_postgres::types::Type;
 
 use crate::destination::DestinationDatabase;
 use crate::errors::translate;
-use crate::session::SessionSettings;
+use crate::session::{LockWait, SessionSettings};
 
 /// Makes keepalives wait for neither the disk nor a synchronous standby, because a lost keepalive does no harm.
 const SETTINGS: &str = "set synchronous_commit = off";
@@ -58,11 +58,11 @@ impl KeepaliveSession {
         let client = match held.take().filter(|client| !client.is_closed()) {
             Some(client) => client,
             None => {
-                let limit = Some(destination.endpoint.limits().keepalive);
+                let limit = destination.endpoint.limits().keepalive;
                 let session = SessionSettings {
-                    statement: limit,
-                    lock: limit,
-                    idle_in_transaction: limit,
+                    statement: Some(limit),
+                    lock: LockWait::Upto(limit),
+                    idle_in_transaction: Some(limit),
                     read_only: false,
                 };
                 let client = destination.endpoint.session(&session).await?;

@@ -19,8 +19,8 @@ use crate::session::{SessionSettings, TypedQueries as _};
 use crate::table_definition::TableDefinition;
 use crate::wire::Lsn;
 
-/// LIMIT: how long to wait until a schema change is visible in the catalog. If driftless is a synchronous standby, the
-/// change's commit waits for driftless in turn. Without a limit, that would be a deadlock.
+/// LIMIT: how long to wait until a schema change is visible in the catalog. Its commit may be waiting for a
+/// synchronous standby that is down.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// LIMIT: pause between two checks of the locks on a table.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);

@@ -23,6 +23,7 @@ use crate::connect::PostgresConnector;
 use crate::errors::translate;
 use crate::options::PostgresOptions;
 use crate::row_body::{self, ColumnValue};
+use crate::session::source_locks::WAIT_FOR_TRANSACTIONS;
 use crate::session::{SessionSettings, TypedQueries as _};
 use crate::sql_name::{TableName, literal, qualified};
 use crate::table_definition::{ColumnDefinition, TableDefinition};
@@ -81,9 +82,12 @@ impl PostgresChangeObserver {
             );
         }
 
-        let create =
-            "select from pg_catalog.pg_create_logical_replication_slot($1, 'test_decoding', true)";
-        match session.run_all(&[(LIMITS, &[]), (create, &[&slot])]).await {
+        let create = format!(
+            "{WAIT_FOR_TRANSACTIONS}; select from pg_catalog.pg_create_logical_replication_slot({}, 'test_decoding', true)",
+            literal(&slot)
+        );
+        session.send(LIMITS);
+        match session.batch_execute(&create).await {
             Ok(()) => {}
             Err(error) if error.code() == Some(&SqlState::UNDEFINED_FILE) => {
                 let why = "the server lacks the plugin test_decoding; install PostgreSQL's contrib modules there";

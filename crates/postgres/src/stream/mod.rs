@@ -20,6 +20,7 @@ pub(crate) mod change_stream;
 pub(crate) mod fuzzing;
 mod relation_cache;
 pub(crate) mod slot_monitor;
+mod source_guard;
 mod transaction_spool;
 pub(crate) mod unpublished_tables;
 pub(crate) mod wal_receiver;

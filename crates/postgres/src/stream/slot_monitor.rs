@@ -10,8 +10,7 @@
 //!   Dropping the slot would not help, because a new slot would have to wait for that transaction too.
 //! - When the source's server shuts down, the task ends the stream. Otherwise the server would wait until the sink has
 //!   made all changes durable, and a sink that does not answer would block the shutdown.
-//! - If a table loses its key, the task removes the table from the publication within seconds. Otherwise the server
-//!   would keep refusing the application's updates to that table.
+//! - The task also runs the `source_guard`, which keeps the stream from failing or blocking the application's writes.
 //!
 //! Invariant: losing the session is never fatal.
 
@@ -29,6 +28,7 @@ use tokio::task::JoinHandle;
 use tokio_postgres::Client;
 use tokio_postgres::error::SqlState;
 
+use super::source_guard;
 use super::unpublished_tables::{self, CatalogDifferences, TableStates};
 use super::wal_receiver_channel::WalReceiverChannel;
 use crate::admin::replication_slot::{self, ReplicationSlotState, WalRetentionLevel};
@@ -44,7 +44,7 @@ use crate::wire::Lsn;
 const TICKS: u32 = 20;
 /// LIMIT: every third check of the slot also reads the catalog, so a new table is noticed within a minute.
 const ROUNDS_PER_TABLE_CHECK: u32 = 3;
-/// LIMIT: the task checks the publication at every fourth tick, so every two seconds. Each check costs two queries.
+/// LIMIT: the task checks the publication at every fourth tick, so every two seconds. Each check costs one query.
 const TICKS_PER_PUBLICATION_CHECK: u32 = 4;
 /// LIMIT: how long the task waits for open transactions to end before it adds a new table to the stream. If they take
 /// longer, the stream continues without that table. During this wait the task does not check the slot.
@@ -226,6 +226,14 @@ impl Drop for SlotMonitor {
 }
 
 async fn run(shared: Arc<SlotMonitorState>) {
+    let end_stream = |why: Error| shared.end(why.kind(), &why.to_string());
+    tokio::select! {
+        () = watch(&shared) => {}
+        never = source_guard::guard(&shared.options, &shared.feed, end_stream) => never,
+    }
+}
+
+async fn watch(shared: &SlotMonitorState) {
     let mut held = None;
     let mut failing = false;
     let mut published = None;
@@ -259,7 +267,7 @@ async fn run(shared: Arc<SlotMonitorState>) {
                 }
             }
         }
-        wait_for_next_check(&shared, &mut held, &mut published).await;
+        wait_for_next_check(shared, &mut held, &mut published).await;
     }
 }
 
@@ -346,16 +354,13 @@ impl SlotMonitorState {
         }
     }
 
-    /// Unpublishes tables that have lost their key. If the publication was altered since the last call, also looks for
-    /// tables whose changes the stream lacks.
+    /// If the publication was altered since the last call, looks for tables whose changes the stream lacks.
     async fn check_publication(
         &self,
         client: &Client,
         published: &mut Option<String>,
     ) -> Result<()> {
         let publication = self.options.publication();
-        publication::withdraw_keyless(client, &publication, self.options.manage_publication)
-            .await?;
         let now = Some(publication::version(client, &publication).await?);
         let before = std::mem::replace(published, now);
         if before == *published {

@@ -16,6 +16,7 @@ use driftless_core::error::{Error, Result};
 use tokio_postgres::Client;
 
 use crate::admin::publication::{self, PublicationState};
+use crate::admin::write_obstacles::{self, UnpublishableRelation};
 use crate::catalog::{DiscoveredTables, UnsupportedTable};
 use crate::errors::translate;
 use crate::session::TypedQueries as _;
@@ -75,11 +76,10 @@ struct PublishedTableState<'a> {
     /// Matching tables that cannot be replicated.
     refused: &'a [UnsupportedTable],
     state: PublicationState,
-    /// Published tables without a key. The server refuses updates of them.
+    /// Published tables whose updates the server refuses.
     broken: Vec<TableName>,
-    /// Unpublished tables that lack a key, or whose partitions do. Each value lists the relations without a key. If
-    /// driftless published such a table, the server would refuse updates of these relations.
-    keyless: BTreeMap<TableName, Vec<TableName>>,
+    /// Unpublished tables and their partitions whose updates the server would refuse if driftless published them.
+    unpublishable: Vec<UnpublishableRelation>,
     /// Unpublished tables that the role may not add to the publication.
     foreign: BTreeSet<TableName>,
     /// Whether the configuration lets driftless alter the publication.
@@ -181,7 +181,7 @@ impl<'a> PublishedTableState<'a> {
         found
             .iter_mut()
             .for_each(|(name, table)| table.published = state.fingerprint(name));
-        let broken = publication::keyless_tables(client, name).await?;
+        let broken = write_obstacles::roots(&write_obstacles::in_publication(client, name).await?);
         let mut facts = Self {
             publication: name,
             found,
@@ -199,9 +199,9 @@ impl<'a> PublishedTableState<'a> {
             }
 
             let one = BTreeSet::from([table.clone()]);
-            let keyless = publication::without_identity(client, &one).await?;
-            if !keyless.is_empty() {
-                facts.keyless.insert(table, keyless);
+            let unpublishable = write_obstacles::in_tables(client, &one).await?;
+            if !unpublishable.is_empty() {
+                facts.unpublishable.extend(unpublishable);
             } else if !may_add(client, name, &one).await? {
                 facts.foreign.insert(table);
             }
@@ -227,11 +227,15 @@ impl<'a> PublishedTableState<'a> {
             .collect()
     }
 
+    fn is_unpublishable(&self, table: &TableName) -> bool {
+        self.unpublishable.iter().any(|one| one.root == *table)
+    }
+
     /// Returns the tables that can be replicated only after an operator has acted.
     fn blocked(&self) -> BTreeSet<TableName> {
         let mut missing = self.missing();
         missing.retain(|table| {
-            !self.manage || self.foreign.contains(table) || self.keyless.contains_key(table)
+            !self.manage || self.foreign.contains(table) || self.is_unpublishable(table)
         });
         missing
     }
@@ -244,21 +248,12 @@ impl<'a> PublishedTableState<'a> {
             .iter()
             .map(|r| format!("{}: {}", r.table, r.why))
             .collect();
-        if !self.keyless.is_empty() {
-            let keyless = self.keyless.values().flatten();
-            let full = keyless
-                .clone()
-                .map(|table| format!("alter table {table} replica identity full"));
-            why.push(format!(
-                "{}: not published, because the server would refuse updates of a published table without a key; give \
-                 each a primary key that is not deferrable, or run: {}",
-                list(keyless),
-                full.collect::<Vec<_>>().join("; ")
-            ));
+        if !self.unpublishable.is_empty() {
+            why.push(write_obstacles::explain(&self.unpublishable));
         }
         let mut by_hand = blocked
             .iter()
-            .filter(|table| !self.keyless.contains_key(table))
+            .filter(|table| !self.is_unpublishable(table))
             .peekable();
         if by_hand.peek().is_some() {
             let reason = if self.manage {
@@ -276,7 +271,7 @@ impl<'a> PublishedTableState<'a> {
         if !self.broken.is_empty() {
             let statement = publication::removal_statement(self.publication, &self.broken);
             why.push(format!(
-                "the source refuses updates of published tables without a key; run: {statement}"
+                "the source refuses updates of published tables because of their replica identity; run: {statement}"
             ));
         }
         let published = |refusal: &&UnsupportedTable| {
@@ -570,7 +565,11 @@ mod tests {
             "a dropped table needs no action"
         );
         let b = TableName::new("public", "b");
-        let stray = BTreeMap::from([(b.clone(), vec![TableName::new("public", "b1")])]);
+        let stray = vec![UnpublishableRelation {
+            root: b.clone(),
+            relation: TableName::new("public", "b1"),
+            obstacle: write_obstacles::WriteObstacle::NoKey,
+        }];
         for (what, facts, new, says) in [
             (
                 "a table without a key",
@@ -602,7 +601,7 @@ mod tests {
             (
                 "a partition without a key",
                 PublishedTableState {
-                    keyless: stray,
+                    unpublishable: stray,
                     ..facts(&["a", "b", "d"], &["a"])
                 },
                 &["d"],

@@ -5,6 +5,7 @@ mod admin;
 mod check;
 mod connect;
 mod contracts;
+mod giving_way;
 mod sink;
 mod store;
 mod stream;

@@ -10,6 +10,7 @@ mod pgbench;
 mod poolers;
 mod routine_operations;
 mod schema_changes;
+mod source_safety;
 mod special_tables;
 mod table_isolation;
 mod unique_values;

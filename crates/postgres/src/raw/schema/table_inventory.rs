@@ -12,6 +12,7 @@ use tokio_postgres::Client;
 use super::{SchemaCopyStage, failed, schema_diff};
 use crate::destination::destination_session::get;
 use crate::session::TypedQueries as _;
+use crate::session::source_locks::{QUERY_PATIENCE, repeat_while_locked};
 use crate::sql_name::{TableName, quoted};
 use crate::table_definition::TableDefinition;
 
@@ -292,13 +293,11 @@ impl TableInventory {
             let Some((parent, bounds)) = &one.place else {
                 continue;
             };
-            let within = source
-                .value(
-                    "select coalesce(pg_get_partition_constraintdef($1), 'false')",
-                    &[&one.oid],
-                )
-                .await;
-            let within: String = within.map_err(failed)?;
+            let read_bounds = || async {
+                let sql = "select coalesce(pg_get_partition_constraintdef($1), 'false')";
+                source.value(sql, &[&one.oid]).await.map_err(failed)
+            };
+            let within: String = repeat_while_locked(QUERY_PATIENCE, read_bounds).await?;
             let columns: Vec<_> = self.shapes[&one.root]
                 .columns
                 .iter()

@@ -13,6 +13,7 @@ use std::sync::Arc;
 
 use driftless_core::error::{Error, Result};
 use driftless_core::model::SourceTable;
+use futures_util::TryFutureExt as _;
 use futures_util::future::try_join_all;
 use tokio_postgres::Client;
 use tokio_postgres::error::SqlState;
@@ -20,6 +21,7 @@ use tokio_postgres::types::Type;
 
 use crate::errors::translate;
 use crate::session::TypedQueries as _;
+use crate::session::source_locks::{QUERY_PATIENCE, repeat_while_locked};
 use crate::sql_name::TableName;
 
 /// Name of the virtual table of sequences. The `!` marks a virtual table, see [`SourceTable::is_pseudo`].
@@ -70,7 +72,7 @@ pub(crate) async fn read_states(
         .iter()
         .map(|name| (&*name.schema, &*name.name))
         .unzip();
-    let read = async {
+    let read = || async {
         let rows = client
             .query_typed(
                 SQL,
@@ -95,8 +97,8 @@ pub(crate) async fn read_states(
         };
         try_join_all(rows.into_iter().map(one)).await
     };
-    read.await
-        .map_err(|error| translate(&error, "read the values of sequences"))
+    let failed = |error| translate(&error, "read the values of sequences");
+    repeat_while_locked(QUERY_PATIENCE, || read().map_err(failed)).await
 }
 
 /// Reads [`SequenceState::last`] and [`SequenceState::first`] from the sequence itself. After `RESTART` or
