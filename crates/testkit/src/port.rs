@@ -1,7 +1,11 @@
 //! Ports for servers that are killed and started again at the same address.
 
+use std::collections::BTreeMap;
 use std::io::{Read as _, Write as _};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::os::linux::net::SocketAddrExt as _;
+use std::os::unix::net::{self, UnixDatagram};
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use socket2::{Domain, Socket, Type};
@@ -10,7 +14,10 @@ use socket2::{Domain, Socket, Type};
 /// port of a server that is down for a moment, and the server could not start again.
 const PORTS: std::ops::Range<u32> = 10_000..32_000;
 
-/// A free port, which no other caller in this process gets.
+/// How many consecutive ports a process reserves at once.
+const BLOCK: u16 = 200;
+
+/// A free port, which no other caller gets, in this test process or in another.
 pub fn free() -> u16 {
     static NEXT: AtomicU32 = AtomicU32::new(0);
     // Concurrent test runs start at different ports.
@@ -20,8 +27,23 @@ pub fn free() -> u16 {
     };
     (0..PORTS.len())
         .map(|_| u16::try_from(candidate()).unwrap())
-        .find(|port| is_free(*port))
+        .find(|port| reserve_block(port / BLOCK) && is_free(*port))
         .expect("a port is free")
+}
+
+/// Reserves a block of ports until this process ends. Returns `false` if another test process has it.
+fn reserve_block(block: u16) -> bool {
+    static RESERVED: Mutex<BTreeMap<u16, UnixDatagram>> = Mutex::new(BTreeMap::new());
+    let mut reserved = RESERVED.lock().unwrap();
+    if !reserved.contains_key(&block) {
+        // Only one socket can have an abstract name, and the kernel frees the name with the process.
+        let name = net::SocketAddr::from_abstract_name(format!("driftless-test-ports-{block}"));
+        let Ok(socket) = UnixDatagram::bind_addr(&name.unwrap()) else {
+            return false;
+        };
+        reserved.insert(block, socket);
+    }
+    true
 }
 
 /// Binds without listening. A child that another thread forks keeps the socket for a moment, and a listener would then
