@@ -72,9 +72,10 @@ impl ScratchFolder {
     /// Returns the settings of the backend in the folder.
     pub(crate) fn backend(&self) -> Result<Arc<dyn EndpointSettings>> {
         #[cfg(feature = "sqlite")]
-        return Ok(Arc::new(driftless_sqlite::SqliteOptions::new(
-            self.dir.join("backend"),
-        )));
+        return Ok(Arc::new(driftless_sqlite::SqliteOptions {
+            is_scratch: true,
+            ..driftless_sqlite::SqliteOptions::new(self.dir.join("backend"))
+        }));
         #[cfg(not(feature = "sqlite"))]
         Err(Error::config(
             "cannot make a scratch copy: this build lacks the feature `sqlite`",

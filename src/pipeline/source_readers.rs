@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use driftless_backup::DownloadedJournal;
+use driftless_core::disk_reserve::DiskSpace;
 use driftless_core::endpoint::EndpointSettings;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{
@@ -160,8 +161,9 @@ pub(crate) fn reader(
     let folder = folder(config, pipeline);
     let lineage = pipeline.src.backend().to_string();
     let own = keys.clone();
-    // LIMIT: the journal makes room by removing whole segments, so a small journal needs small ones.
-    let segment_bytes = (pipeline.journal.max_bytes / 16).clamp(4 << 20, 64 << 20);
+    // LIMIT: the journal makes room by removing whole segments, so a small journal or disk needs small ones.
+    let disk_bytes = DiskSpace::of(&folder).map_or(u64::MAX, |disk| disk.total);
+    let segment_bytes = (pipeline.journal.max_bytes.min(disk_bytes) / 16).clamp(4 << 20, 64 << 20);
     let memory = config.memory_share();
     // LIMIT: half of the memory is for batches, the other half for the buffer that waits for the disk. A growing
     // buffer may be twice as large as its contents, so the contents may take a quarter.

@@ -97,6 +97,8 @@ pub enum ConcernKind {
     BackupFailing,
     /// The backup lacks recent changes.
     BackupBehind,
+    /// The disk of `state_dir` is nearly full.
+    DiskLow,
     /// The last drill has failed.
     DrillFailed,
 }

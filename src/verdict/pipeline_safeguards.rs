@@ -1,7 +1,9 @@
 //! What a verdict needs to know of a pipeline beside its status.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
+use driftless_core::disk_reserve::DiskSpace;
 use driftless_core::model::{BrakeHold, TopicPartition, commit_time};
 use jiff::Timestamp;
 
@@ -26,6 +28,8 @@ pub(crate) struct PipelineSafeguards {
     /// Whether this is a standby in whose replica no cluster has been seen yet.
     pub is_cluster_unseen: bool,
     pub failed_drills: Vec<FailedDrill>,
+    /// The disk of its local folder or of its journal, if that is nearly full.
+    pub low_disk: Option<DiskSpace>,
     /// See [`Config::selector`].
     pub selector: String,
 }
@@ -111,8 +115,13 @@ impl PipelineSafeguards {
         let cluster =
             protection_overview::cluster(pipeline, &state).filter(|_| pipeline.is_standby());
 
+        let journals = StateDir::new(&written.state_dir, &pipeline.reader).journals();
+        let folders = journals.iter().map(PathBuf::as_path).chain([local.dir()]);
+        let mut disks = folders.filter_map(DiskSpace::of);
+
         Self {
             destination,
+            low_disk: disks.find(|disk| disk.is_low()),
             is_secondary,
             has_backup: pipeline.backup.is_some(),
             lag_budget: pipeline.lag_budget,

@@ -100,7 +100,10 @@ fn concerns(all: &[PipelineVerdictInput<'_>]) -> Vec<ProtectionConcern> {
     let is_shared = |kind| {
         matches!(
             kind,
-            ConcernKind::NoProcess | ConcernKind::NoReplica | ConcernKind::Starting
+            ConcernKind::NoProcess
+                | ConcernKind::NoReplica
+                | ConcernKind::Starting
+                | ConcernKind::DiskLow
         )
     };
 
@@ -300,6 +303,7 @@ impl PipelineVerdictInput<'_> {
         }
 
         all.extend(self.tampered());
+        all.extend(self.low_disk());
         all.extend(self.failed_drills());
         all
     }
@@ -536,6 +540,24 @@ impl PipelineVerdictInput<'_> {
         Some(ProtectionConcern {
             detail: alarm.to_string(),
             ..self.concern(ConcernKind::AuditTampered, what, [clear])
+        })
+    }
+
+    fn low_disk(&self) -> Option<ProtectionConcern> {
+        let disk = self.safeguards.low_disk?;
+        if self.is_elsewhere() || self.has_no_process() {
+            return None;
+        }
+
+        let what = "The disk of `state_dir` is nearly full.";
+        Some(ProtectionConcern {
+            detail: format!(
+                "{} MiB are free, and driftless leaves the last {} MiB to other programs: it then drops old history, \
+                 and pauses if that is not enough; make room, or lower `max_bytes` in `journal`",
+                disk.free >> 20,
+                disk.reserve() >> 20
+            ),
+            ..self.concern(ConcernKind::DiskLow, what, [])
         })
     }
 

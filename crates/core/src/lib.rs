@@ -8,7 +8,7 @@
 //! | [`source`], [`sink`], [`row_store`], [`convert`], [`row_transform`], [`live_cluster_guard`], [`batch_pool`] | the contracts between the engine and a backend |
 //! | [`endpoint`], [`yaml`] | how a backend reads its settings, and opens a source or a destination |
 //! | [`lane_ownership`], [`control_record`] | who owns a pipeline, which commit comes next, and which side is live: the rules of all sinks |
-//! | [`conditional_sink`], [`background_stream`], [`page_reader`], [`polling_source`], [`backoff`], [`encryption_key`], [`tls_verification`] | parts that several crates would otherwise repeat |
+//! | [`conditional_sink`], [`background_stream`], [`page_reader`], [`polling_source`], [`backoff`], [`disk_reserve`], [`encryption_key`], [`tls_verification`] | parts that several crates would otherwise repeat |
 //! | [`telemetry`], [`failpoint`] | logs and metrics; places at which a test can stop the program |
 #![warn(unreachable_pub)]
 
@@ -20,6 +20,7 @@ pub mod conditional_sink;
 pub mod control_record;
 pub mod convert;
 pub mod damage_policy;
+pub mod disk_reserve;
 pub mod encryption_key;
 pub mod endpoint;
 pub mod error;

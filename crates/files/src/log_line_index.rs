@@ -5,6 +5,7 @@ use std::collections::HashMap;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use driftless_core::disk_reserve::{DiskUse, GrowthGuard};
 use driftless_core::error::{Error, Result};
 use jiff::civil::Date;
 use rusqlite::{Connection, OptionalExtension as _};
@@ -21,6 +22,7 @@ pub(crate) struct LogLineIndex {
 
 struct BuiltLineIndex {
     database: Connection,
+    growth: GrowthGuard,
     files: HashMap<String, IndexedFileOffset>,
 }
 
@@ -32,7 +34,10 @@ struct IndexedFileOffset {
     fingerprint: u64,
 }
 
-fn unusable(error: rusqlite::Error) -> Error {
+/// About how many bytes the index takes for one line.
+const ENTRY_BYTES: usize = 64;
+
+fn unusable(error: impl std::fmt::Display) -> Error {
     Error::transient(format!(
         "cannot index the log files: {error}; check the disk of `state_dir`"
     ))
@@ -100,6 +105,7 @@ impl BuiltLineIndex {
         database.execute_batch(schema).map_err(unusable)?;
         Ok(Self {
             database,
+            growth: GrowthGuard::new(file.path(), DiskUse::Temporary),
             files: HashMap::new(),
         })
     }
@@ -138,12 +144,15 @@ impl BuiltLineIndex {
         let indexed = file.read(root, |opened| {
             let mut lines = file.lines(opened, offset)?;
             while let Some(line) = lines.next()? {
+                if let Err(error) = self.growth.grow(ENTRY_BYTES) {
+                    return Ok(Err(unusable(error)));
+                }
                 if let Err(error) = insert.execute((
                     audit_codec::id(&line).as_bytes(),
                     number,
                     offset.cast_signed(),
                 )) {
-                    return Ok(Err(error));
+                    return Ok(Err(unusable(error)));
                 }
                 offset = lines.offset;
             }
@@ -153,8 +162,7 @@ impl BuiltLineIndex {
                 fingerprint: fingerprint(opened, offset)?,
             }))
         })?;
-        self.files
-            .insert(file.name.clone(), indexed.map_err(unusable)?);
+        self.files.insert(file.name.clone(), indexed?);
         Ok(())
     }
 }

@@ -3,6 +3,8 @@
 //! [`LocalJournalDisk`] is a folder on a real disk, with mode 0700 and files with mode 0600. A lock keeps a second
 //! writer out. A folder that other users can access is refused. The code relies only on what POSIX promises: a file's
 //! bytes are durable after `sync`, its name after `sync_names`.
+//!
+//! For segments, the disk is full once only its [reserve](disk_reserve) is left.
 
 use std::fs::{DirBuilder, File, Metadata, OpenOptions, TryLockError};
 use std::io;
@@ -10,9 +12,12 @@ use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use driftless_core::disk_reserve::{self, DiskSpace, DiskUse};
 use driftless_core::error::{Error, ErrorKind, Result};
 use parking_lot::Mutex;
-use rustix::fs::{OFlags, statvfs};
+use rustix::fs::OFlags;
+
+use crate::header_format::segment_first;
 
 /// LIMIT: a large write goes to the kernel in pieces of this many bytes. The disk can start on a piece while the next
 /// one is copied.
@@ -32,7 +37,7 @@ pub trait JournalDisk: Send + Sync {
     fn remove(&self, name: &str) -> io::Result<()>;
     /// Syncs the folder, so that the creation, renaming and removal of files are durable.
     fn sync_names(&self) -> io::Result<()>;
-    /// Returns how many more bytes fit on the disk, if that is known.
+    /// Returns how many more bytes of segments fit on the disk, if that is known.
     fn free(&self) -> Option<u64> {
         None
     }
@@ -149,10 +154,20 @@ impl LocalJournalDisk {
     }
 
     fn file(&self, options: &OpenOptions, name: &str) -> io::Result<Box<dyn JournalDiskFile>> {
+        let is_segment = segment_first(name.trim_end_matches(".new")).is_some();
         Ok(Box::new(LocalJournalFile {
             file: options.open(self.path.join(name))?,
             is_durable: self.is_durable,
+            usage: is_segment.then(|| self.usage()),
         }))
+    }
+
+    fn usage(&self) -> DiskUse {
+        if self.is_durable {
+            DiskUse::Routine
+        } else {
+            DiskUse::Temporary
+        }
     }
 }
 
@@ -181,12 +196,6 @@ fn make(path: &Path) -> io::Result<()> {
         File::open(above)?.sync_all()?;
     }
     Ok(())
-}
-
-/// Returns how many more bytes a user without privileges may write at `path`, or `None` if that is unknown.
-pub(crate) fn free(path: &Path) -> Option<u64> {
-    let disk = statvfs(path).ok().filter(|disk| disk.f_blocks > 0)?;
-    Some(disk.f_bavail.saturating_mul(disk.f_frsize))
 }
 
 /// Converts the I/O error of `attempt`. If the folder was removed, the next process creates it again.
@@ -245,7 +254,7 @@ impl JournalDisk for LocalJournalDisk {
     }
 
     fn free(&self) -> Option<u64> {
-        free(&self.path)
+        Some(DiskSpace::of(&self.path)?.room(self.usage()))
     }
 
     fn release(&self) {
@@ -258,6 +267,8 @@ impl JournalDisk for LocalJournalDisk {
 struct LocalJournalFile {
     file: File,
     is_durable: bool,
+    /// Set for a segment. The other files are small, and retention must write them to free space.
+    usage: Option<DiskUse>,
 }
 
 impl JournalDiskFile for LocalJournalFile {
@@ -280,7 +291,11 @@ impl JournalDiskFile for LocalJournalFile {
 
     fn write(&mut self, at: u64, bytes: &[u8]) -> io::Result<()> {
         let mut offset = at;
-        for piece in bytes.chunks(STEP) {
+        for (index, piece) in bytes.chunks(STEP).enumerate() {
+            // Before each piece, because other programs write to the disk meanwhile.
+            if let Some(usage) = self.usage {
+                disk_reserve::require_room(&self.file, bytes.len() - index * STEP, usage)?;
+            }
             self.file.write_all_at(piece, offset)?;
             #[cfg(target_os = "linux")]
             if self.is_durable && piece.len() == STEP {

@@ -6,12 +6,13 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::sync::Arc;
 
+use driftless_core::disk_reserve::{DiskSpace, DiskUse};
 use driftless_core::model::{CheckFinding, FindingSeverity, UnixMicros};
 use rustix::fs::{Access, access};
 
 use crate::crash_recovery::ASIDE;
 use crate::frame_encryption::JournalKeyring;
-use crate::journal_disk::{JournalDisk, LocalJournalDisk, free};
+use crate::journal_disk::{JournalDisk, LocalJournalDisk};
 use crate::journal_inspection::verify_beside;
 use crate::seek::{reached, snapshots};
 
@@ -66,14 +67,14 @@ pub fn check(
         found.extend(check_snapshot(&disk, keys, expected));
         found.extend(check_aside(&*disk, folder));
     }
-    if let Some(free) = free(existing) {
-        let room = free.saturating_add(used);
+    if let Some(space) = DiskSpace::of(existing) {
+        let room = space.room(DiskUse::Routine).saturating_add(used);
         if room < expected.max_bytes / NEARLY_FULL {
             let room = room >> 20;
             let most = expected.max_bytes >> 20;
             let what = format!(
-                "the journal may grow to {most} MiB, but the disk of {} has only {room} MiB for it; when the disk is \
-                 full, driftless pauses reading the source",
+                "the journal may grow to {most} MiB, but the disk of {} has only {room} MiB for it; when that is \
+                 used up, driftless pauses reading the source",
                 existing.display()
             );
             found.push(CheckFinding::new(

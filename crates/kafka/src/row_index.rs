@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use driftless_core::disk_reserve::GrowthGuard;
 use driftless_core::error::{Error, Result};
 use driftless_core::failpoint;
 use driftless_core::model::SourceTable;
@@ -48,6 +49,8 @@ pub(crate) struct TopicRowIndex {
 pub(crate) struct IndexedRowFile {
     topic: Arc<KafkaTopic>,
     file: Connection,
+    /// Covers the file of the census, too.
+    growth: GrowthGuard,
     /// The reader that fills the file; `None` while the topic does not exist.
     reader: Option<PartitionReader>,
     metadata: TopicCaptureMetadata,
@@ -141,6 +144,7 @@ impl TopicRowIndex {
         Ok(IndexedRowFile {
             topic,
             file,
+            growth: temporary_database::growth_guard(&self.folder),
             reader: None,
             metadata,
             last,
@@ -186,6 +190,7 @@ impl IndexedRowFile {
         let Self {
             topic,
             file,
+            growth,
             reader,
             metadata,
             last,
@@ -250,7 +255,11 @@ impl IndexedRowFile {
                 census.accept(at, opened.serial, &header)?;
             }
             let table = topic.table(metadata, header.table)?;
-            let done = match header.body(opened.value, &mut scratch)? {
+            let body = header.body(opened.value, &mut scratch)?;
+            growth
+                .grow(header.key.len() + body.map_or(0, <[u8]>::len))
+                .map_err(translate_error)?;
+            let done = match body {
                 Some(body) => put.execute(params![
                     table.name,
                     header.key,

@@ -4,8 +4,9 @@
 //! when the process ends, even after a crash.
 
 use std::os::unix::fs::OpenOptionsExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
+use driftless_core::disk_reserve::{DiskUse, GrowthGuard};
 use driftless_core::error::{Error, Result};
 use rusqlite::Connection;
 
@@ -14,13 +15,23 @@ const PRAGMAS: &str =
     "pragma journal_mode = off; pragma synchronous = off; pragma locking_mode = exclusive;
     pragma cache_size = -4096; pragma temp_store = memory;";
 
-/// Creates a file in `folder`. If that does not exist, uses the system's folder for temporary files.
-pub(crate) fn create(folder: &Path, schema: &str) -> Result<Connection> {
-    let folder = if folder.is_dir() {
+/// Returns `folder`, or the system's folder for temporary files if that does not exist.
+fn usable_folder(folder: &Path) -> PathBuf {
+    if folder.is_dir() {
         folder.to_owned()
     } else {
         std::env::temp_dir()
-    };
+    }
+}
+
+/// Returns the guard of the disk on which [`create`] makes its files.
+pub(crate) fn growth_guard(folder: &Path) -> GrowthGuard {
+    GrowthGuard::new(&usable_folder(folder), DiskUse::Temporary)
+}
+
+/// Creates a file in [`usable_folder`].
+pub(crate) fn create(folder: &Path, schema: &str) -> Result<Connection> {
+    let folder = usable_folder(folder);
     let path = folder.join(format!("driftless-rows-{}", uuid::Uuid::new_v4().simple()));
     let failed = |error| {
         Error::transient(format!(
@@ -43,6 +54,6 @@ pub(crate) fn create(folder: &Path, schema: &str) -> Result<Connection> {
     file.map_err(translate_error)
 }
 
-pub(crate) fn translate_error(error: rusqlite::Error) -> Error {
+pub(crate) fn translate_error(error: impl std::error::Error + Send + Sync + 'static) -> Error {
     Error::transient("cannot index the topic in a temporary file under `state_dir`").because(error)
 }

@@ -13,6 +13,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
+use driftless_core::disk_reserve;
 use driftless_core::error::{Error, ErrorKind, Result};
 use driftless_core::model::CheckFinding;
 use driftless_core::source::BoxedFuture;
@@ -324,8 +325,7 @@ impl FolderStore {
                 .take_if(|_| attributes.is_pending())
                 .unwrap_or_else(|| name.to_owned());
             let (id, file) = folder.begin_file(&attributes)?;
-            let published = file
-                .write_all_at(&bytes, 0)
+            let published = disk_reserve::write_all_at(&file, &bytes, 0)
                 .and_then(|()| file.sync_data())
                 .and_then(|()| match replaces {
                     true => folder
@@ -514,7 +514,7 @@ impl ObjectStorage for FolderStore {
                 .unfinished(&id)
                 .and_then(|file| file.open(OFlags::WRONLY));
             let file = file.map_err(|error| gone(error, "the partly written file is gone"))?;
-            file.write_all_at(&bytes, offset)
+            disk_reserve::write_all_at(&file, &bytes, offset)
                 .and_then(|()| file.sync_data())
                 .map(|()| String::new())
         })

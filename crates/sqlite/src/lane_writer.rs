@@ -19,6 +19,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, Sender};
+use driftless_core::disk_reserve::{DiskSpace, DiskUse};
 use driftless_core::error::{Error, ErrorKind, Result};
 use driftless_core::failpoint;
 use driftless_core::lane_ownership::CommitSequenceState;
@@ -308,6 +309,19 @@ impl SqliteWriterThread {
     fn apply(&self, changes: &ChangeSelection) -> Result<()> {
         if changes.is_empty() {
             return Ok(());
+        }
+        if self.options.is_scratch
+            && let Some(space) = DiskSpace::of(&self.options.path)
+        {
+            let folder = self.options.path.display();
+            let sizes = changes.iter().map(|row| row.key.len() + row.body.len());
+            let bytes: usize = sizes.sum();
+            // Not transient: an operator is waiting for the command.
+            space
+                .require_room(bytes as u64, DiskUse::Temporary)
+                .map_err(|error| {
+                    Error::config(format!("cannot make a temporary copy in {folder}: {error}"))
+                })?;
         }
         let failed = |error| translate_error("write changes", error);
         let connection = self.connected()?;

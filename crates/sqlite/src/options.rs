@@ -99,6 +99,8 @@ pub struct SqliteOptions {
     pub events_off: bool,
     /// How often a source is checked for changes. A check costs two to four system calls, and no lock.
     pub watch_every: Duration,
+    /// Whether this is a command's temporary copy, which must not fill its disk. Only for sinks.
+    pub is_scratch: bool,
     /// The periods, and the limits for an answer.
     pub timing: TimingSettings,
 }
@@ -115,6 +117,7 @@ impl SqliteOptions {
             // LIMIT: four checks fit into the 20 ms within which a change must be seen; idle cost stays under 1 % of a
             // core.
             watch_every: Duration::from_millis(5),
+            is_scratch: false,
             timing: TimingSettings::default(),
         }
     }

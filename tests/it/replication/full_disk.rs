@@ -1,7 +1,7 @@
 //! The journal's disk is full. Capturing must pause and report that, no sink may get data that the journal lacks, and
 //! nothing may be lost. Capturing must continue by itself once there is room.
 //!
-//! One source has two sinks behind one journal on a disk of 64 MiB. One sink keeps up. The test locks the other
+//! One source has two sinks behind one journal that has 64 MiB of a disk. One sink keeps up. The test locks the other
 //! one, so that retention frees no space. The test makes room by unlocking that sink, or by removing another
 //! file from the disk.
 //!
@@ -27,6 +27,8 @@ use crate::support::measurement::resident;
 use crate::support::route_side::{RouteSide, until_same};
 
 const DISK_MIB: u32 = 64;
+/// What driftless leaves free on the disk, beside [`DISK_MIB`].
+const RESERVE_MIB: u32 = 16;
 /// The number of rows in a transaction. Each has 1 KiB that does not compress.
 const ROWS: u64 = 256;
 const WAITS: &str = "driftless stops reading the source until there is room";
@@ -147,7 +149,7 @@ impl FullDiskFixture {
             .mode(0o700)
             .create(&folder)
             .unwrap();
-        let disk = SmallDisk::mount(&folder, DISK_MIB);
+        let disk = SmallDisk::mount(&folder, DISK_MIB + RESERVE_MIB);
         site.start_within(disk.within());
         Self {
             room,

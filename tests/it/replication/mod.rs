@@ -22,6 +22,7 @@ mod repair;
 mod resource_exhaustion;
 mod routes;
 mod seeded_destination;
+mod shared_disk;
 mod shutdown;
 mod silent_side;
 mod takeover;

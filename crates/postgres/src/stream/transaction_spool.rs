@@ -15,6 +15,7 @@ use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use driftless_core::disk_reserve;
 use driftless_core::error::{Error, Result};
 use tokio::task::JoinHandle;
 
@@ -80,7 +81,7 @@ impl TransactionSpool {
         self.written += block.len() as u64;
         self.work = Some(tokio::task::spawn_blocking(move || {
             let file = file.map_or_else(|| nameless(&dir).map(Arc::new), Ok)?;
-            file.write_all_at(&block, at)?;
+            disk_reserve::write_all_at(&file, &block, at)?;
             Ok((file, block))
         }));
         Ok(())
