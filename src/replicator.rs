@@ -223,7 +223,7 @@ impl Replicator {
     /// the failback it replicates the other way.
     ///
     /// # Errors
-    /// The first error that ended a pipeline, once all have failed.
+    /// If the configuration is refused at the start and has never worked, or if another process has taken over.
     ///
     /// # Examples
     /// ```

@@ -8,12 +8,14 @@ use std::io;
 use std::path::PathBuf;
 
 use driftless_core::error::{Error, Result};
+use driftless_engine::status_reason::StatusReason;
 use driftless_journal::{JournalReaderCursor, LocalJournalDisk};
 use driftless_lifecycle::LifecycleCommand;
 
 use crate::backup;
 use crate::commands::promote::mark_primary::drop_slot;
 use crate::config::Config;
+use crate::daemon::verdict_monitor;
 use crate::pipeline::open_pipeline::OpenPipeline;
 use crate::pipeline::{brake_hold, progress_probe, replaced_items, source_readers};
 use crate::pipeline_ownership;
@@ -47,11 +49,20 @@ pub(crate) async fn forget(
     let mut routes = Vec::new();
     let mut owned = Vec::new();
     let mut folders = BTreeMap::new();
-    let runs = |name| {
+    let runs = |name: &str| {
         Error::config(format!(
             "cannot forget {name}: a process runs this pipeline; stop it first"
         ))
     };
+    // A process holds no lock of a pipeline that has failed, and its next retry would create everything again.
+    let in_processes = verdict_monitor::ask_processes(config).await;
+    let is_failed = |reason: &StatusReason| matches!(reason, StatusReason::Failed(_));
+    if let Some(retried) = in_processes
+        .iter()
+        .find(|view| config.names().contains(&&*view.name) && view.reasons.iter().any(is_failed))
+    {
+        return Err(runs(&*retried.name));
+    }
     for pipeline in &config.pipelines {
         let route = OpenPipeline::open(config, pipeline)?;
         route.refuse_other_sides()?;

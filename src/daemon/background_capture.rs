@@ -3,6 +3,7 @@
 //!
 //! Otherwise the pipeline starts the capture, because only its checkpoint says where a new journal must begin.
 
+use std::pin::pin;
 use std::sync::Arc;
 
 use driftless_backup::BackupRepository;
@@ -14,10 +15,13 @@ use driftless_engine::engine_status::{EngineStatus, PipelinePhase};
 use driftless_engine::status_reason::StatusReason;
 use driftless_journal::relay::JournalRelay;
 use driftless_lifecycle::TimelineId;
+use futures_util::FutureExt as _;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::config::{BackupConfig, Config, PipelineConfig};
 use crate::pipeline::live_status::LiveStatus;
+use crate::pipeline::open_pipeline::OpenPipeline;
+use crate::pipeline::progress_probe::ObservedPipelineRecord;
 use crate::pipeline::source_readers;
 use crate::state_dir::StateDir;
 
@@ -26,6 +30,8 @@ const SILENT_ROUNDS: u32 = 8;
 
 /// Starts the capture of one pipeline in its place.
 pub(super) struct BackgroundCaptureStarter {
+    config: Config,
+    pipeline: PipelineConfig,
     relay: Arc<JournalRelay>,
     id: PipelineId,
     replica: Arc<dyn Sink>,
@@ -54,6 +60,8 @@ impl BackgroundCaptureStarter {
         };
 
         Ok(Some(Box::new(Self {
+            config: config.clone(),
+            pipeline: pipeline.clone(),
             relay: Arc::clone(relay),
             id: PipelineId::new(pipeline.name.as_str()),
             replica: config.open_sink(pipeline)?.sink,
@@ -72,11 +80,21 @@ impl BackgroundCaptureStarter {
     }
 
     /// Watches the pipeline with this `status`. Audit events are captured wherever their `leader` is backed up.
-    pub(super) async fn run(&mut self, status: &LiveStatus, leader: Option<&LiveStatus>) -> ! {
+    /// `outlived` ends when the pipeline has failed and the process stays up; then the capture starts at once.
+    pub(super) async fn run(
+        &mut self,
+        status: &LiveStatus,
+        leader: Option<&LiveStatus>,
+        outlived: impl Future<Output = ()>,
+    ) -> ! {
+        let mut outlived = pin!(outlived.fuse());
         let mut was_needed = false;
         let mut last_error = None;
         loop {
-            sleep(self.timing.periods.retry).await;
+            tokio::select! {
+                () = sleep(self.timing.periods.retry) => {}
+                () = &mut outlived => was_needed = true,
+            }
             let status = status.get();
             let hold = status.pending_hold();
             if let Some(hold) = hold {
@@ -138,8 +156,24 @@ impl BackgroundCaptureStarter {
 
     async fn is_replica_out(&self, status: &EngineStatus) -> bool {
         let is_doubtful = status.progress.phase == PipelinePhase::Starting || is_failing(status);
-        status.progress.phase == PipelinePhase::Stopped
-            || (is_doubtful && !self.replica_answers().await)
+        if status.progress.phase == PipelinePhase::Stopped {
+            return !self.is_run_elsewhere().await;
+        }
+        is_doubtful && !self.replica_answers().await
+    }
+
+    /// Whether another machine runs the pipeline that has failed here, as it does beside a standby with a wrong file.
+    async fn is_run_elsewhere(&self) -> bool {
+        let limits = self.timing.limits;
+        let watching = Box::pin(async {
+            let route = OpenPipeline::open(&self.config, &self.pipeline)?;
+            let seen = ObservedPipelineRecord::read(&route).await?;
+            seen.is_run_elsewhere(&route, limits.owner_watch).await
+        });
+        matches!(
+            timeout(limits.owner_watch + limits.answer, watching).await,
+            Ok(Ok(true))
+        )
     }
 
     async fn replica_answers(&self) -> bool {

@@ -3,6 +3,8 @@
 //! Each such stretch is a *term*. It opens its pipelines anew, as a new process would, so nothing
 //! of one direction survives into the next. The controller never promotes, and overwrites nothing
 //! but a replica.
+//!
+//! A failed pipeline is tried again in a later term. Only [`exit_policy`] lets an error end the loop.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,12 +20,15 @@ use driftless_lifecycle::{
     ConfiguredSite, LifecycleCommand, Refusal, ReplicationDirection, SiteRecordReading, TimelineId,
     TopologyCertainty, TransitionAction,
 };
-use futures_util::future::{join_all, try_join_all};
+use futures_util::future::join_all;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use crate::config::{Config, PipelineConfig};
+use crate::daemon::exit_policy::{self, ProcessStage};
+use crate::daemon::pipeline_failures::{PipelineFailures, log_failure};
 use crate::daemon::pipeline_runner::{OpenedPipelines, PipelineRoster, PipelineRosterEntry};
 use crate::daemon::verdict_monitor::ProtectionMonitor;
 use crate::daemon::{command_lock, primary_without_replica};
@@ -39,6 +44,12 @@ const POLL: Duration = Duration::from_millis(100);
 
 /// LIMIT: the longest pause before a failed pipeline is tried again. Each try interrupts the others.
 const LONGEST_PAUSE: Duration = Duration::from_secs(600);
+
+/// LIMIT: if all pipelines have failed, the longest pause is this many `TaskPeriods::retry`: a minute.
+const RETRIES_IN_LONGEST_PAUSE: u32 = 12;
+
+/// What the log says when `run` has nothing left to replicate.
+const STAYS_UP: &str = "a pipeline has stopped; driftless stays up, and keeps retrying";
 
 /// What the controller does for one cluster during a term.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -66,6 +77,15 @@ struct ControllerPlan {
     is_confirmed: bool,
 }
 
+/// How a term has ended.
+enum TermEnd {
+    Next(ControllerPlan),
+    /// The process was told to stop.
+    Stopped,
+    /// The process ends with this error.
+    Fatal(Error),
+}
+
 /// Whom a plan asks.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum PlanInquiryScope {
@@ -82,12 +102,13 @@ pub(crate) struct DaemonController {
     statuses: BTreeMap<String, LiveStatus>,
     roster: watch::Sender<PipelineRoster>,
     monitor: Arc<ProtectionMonitor>,
-    /// How many terms in a row have had a pipeline that failed.
-    failed_terms: u32,
+    stage: Mutex<ProcessStage>,
+    /// How many terms have had a pipeline that failed, since all pipelines last followed their sources.
+    failed_terms: Mutex<u32>,
     /// The assignments of the last term, if a pipeline has failed in it. A term with the same ones is a retry.
     failed_assignments: Option<Vec<ClusterAssignment>>,
     /// By cluster: a failback whose copy needs the operator's options, and why.
-    refused_copies: BTreeMap<String, (ReplicationDirection, String)>,
+    refused_copies: Mutex<BTreeMap<String, (ReplicationDirection, String)>>,
 }
 
 impl DaemonController {
@@ -111,9 +132,10 @@ impl DaemonController {
             statuses,
             monitor: ProtectionMonitor::new(written, roster.subscribe()),
             roster,
-            failed_terms: 0,
+            stage: Mutex::new(ProcessStage::Starting),
+            failed_terms: Mutex::default(),
             failed_assignments: None,
-            refused_copies: BTreeMap::new(),
+            refused_copies: Mutex::default(),
         })
     }
 
@@ -130,7 +152,7 @@ impl DaemonController {
     /// Runs terms until `stop` is cancelled.
     ///
     /// # Errors
-    /// Once every pipeline has failed, and no change of the topology explains it: the first error.
+    /// One that [`exit_policy`] finds fatal, or that prevents a clean stop.
     pub(crate) async fn run(mut self, stop: &CancellationToken) -> Result<()> {
         // A restart must not wait for a lost source. A new machine knows nothing, and must ask.
         let is_restart = self
@@ -153,16 +175,23 @@ impl DaemonController {
                 source.endpoint.inspector.open_ahead(2);
             }
         }
-        let mut next = stop
-            .run_until_cancelled(self.plan(inquiry, None))
-            .await
-            .transpose()?;
+        let mut next = stop.run_until_cancelled(self.plan(inquiry, None)).await;
         while let Some(plan) = next {
-            next = Box::pin(self.term(&plan, stop)).await?;
+            next = match Box::pin(self.term(&plan, stop)).await {
+                Ok(TermEnd::Next(next)) => Some(next),
+                Ok(TermEnd::Stopped) => None,
+                Ok(TermEnd::Fatal(error)) => return Err(error),
+                Err(error) if stop.is_cancelled() => return Err(error),
+                Err(error) => stop
+                    .run_until_cancelled(Box::pin(self.outlast(&plan, error)))
+                    .await
+                    .transpose()?,
+            };
 
             // These options were meant for what the operator saw at the start.
             self.written.permissions.takeover = false;
             self.written.permissions.replace_copy = false;
+            self.written.permissions.overwrite_live_cluster = false;
 
             if let Some(next) = &next {
                 stop.run_until_cancelled(self.let_failback_begin(&plan, next))
@@ -172,12 +201,68 @@ impl DaemonController {
         Ok(())
     }
 
-    /// Carries out `plan`. Returns the next one, or `None` if told to stop.
-    async fn term(
-        &mut self,
-        plan: &ControllerPlan,
-        stop: &CancellationToken,
-    ) -> Result<Option<ControllerPlan>> {
+    /// Shows the `error` that has kept a term from running, and returns the next plan after a pause.
+    ///
+    /// # Errors
+    /// That error, if it is fatal.
+    async fn outlast(&self, plan: &ControllerPlan, error: Error) -> Result<ControllerPlan> {
+        let reason = Some(StatusReason::Failed(error.to_string()));
+        let is_news = self
+            .statuses
+            .values()
+            .map(LiveStatus::get)
+            .any(|view| view.progress.reason != reason);
+
+        let errors = [error];
+        let is_fatal = self.find_fatal_error(plan, &errors).await.is_some();
+        let [error] = errors;
+        if is_fatal {
+            return Err(error);
+        }
+
+        if is_news {
+            log_failure(&error, STAYS_UP);
+        }
+        for (name, status) in &self.statuses {
+            status.show(PipelinePhase::Stopped, reason.clone());
+            pipeline_gauges::status(&pipeline_gauges::PipelineGauges::new(name), &status.get());
+        }
+        sleep(self.written.timing.periods.retry).await;
+        Ok(self.plan(PlanInquiryScope::Sites, Some(plan)).await)
+    }
+
+    /// Returns the index of the one of `errors` that ends the process, if there is one.
+    async fn find_fatal_error(&self, plan: &ControllerPlan, errors: &[Error]) -> Option<usize> {
+        self.note_stage(plan);
+        let stage = *self.stage.lock();
+        let config = Arc::clone(&self.roster.borrow().config);
+
+        let fatal = Box::pin(exit_policy::find_fatal_error(&config, stage, errors)).await;
+        if fatal.is_none() {
+            *self.stage.lock() = ProcessStage::Established;
+        }
+        fatal
+    }
+
+    /// Ends the start if a pipeline has made progress, or if a cluster waits for an operator or a command.
+    fn note_stage(&self, plan: &ControllerPlan) {
+        let is_idle = plan
+            .assignments
+            .iter()
+            .any(|one| one.duty != ControllerDuty::Replicate);
+        let has_worked = self.statuses.values().map(LiveStatus::get).any(|status| {
+            status.progress.complete.is_some() || !status.progress.frontier.is_empty()
+        });
+        if is_idle || has_worked {
+            *self.stage.lock() = ProcessStage::Established;
+        }
+    }
+
+    /// Carries out `plan`, until there is a reason for another.
+    ///
+    /// # Errors
+    /// If the pipelines cannot be started or closed. Their own failures end a term in other ways.
+    async fn term(&mut self, plan: &ControllerPlan, stop: &CancellationToken) -> Result<TermEnd> {
         let mut plan = plan.clone();
         let mut locks = Vec::new();
         for (sites, assignment) in self
@@ -195,17 +280,21 @@ impl DaemonController {
 
         for (sites, assignment) in self.clusters.iter().zip(&plan.assignments) {
             if assignment.duty == ControllerDuty::Replicate {
-                self.refused_copies.remove(sites.name());
+                self.refused_copies.get_mut().remove(sites.name());
             }
         }
 
         let stops = PipelineStopTokens::below(stop);
-        let (pipelines, idle) = self.open_term(plan)?;
+        let (mut pipelines, idle) = self.open_term(plan)?;
         let running: Vec<_> = pipelines.statuses();
+        let failures = pipelines.report_failures();
+        if self.is_retry(plan) && *self.stage.get_mut() == ProcessStage::Established {
+            failures.confirm_staying_up();
+        }
 
         let replicating = async {
             let ended = pipelines.run(&stops).await;
-            if !running.is_empty() {
+            if ended.is_err() {
                 stops.term.cancel();
             }
             ended
@@ -226,7 +315,7 @@ impl DaemonController {
         let watching = async {
             let next = stops
                 .term
-                .run_until_cancelled(Box::pin(self.watch(plan, &running)))
+                .run_until_cancelled(Box::pin(self.watch(plan, &running, failures)))
                 .await;
             let has_failure = running.iter().any(has_stopped);
             stops.term.cancel();
@@ -235,35 +324,29 @@ impl DaemonController {
         let (ended, _, (next, has_failure)) =
             tokio::join!(Box::pin(replicating), protecting, watching);
         drop(locks);
+        self.note_stage(plan);
         let has_moved = self.has_moved();
         if has_moved {
             self.reconnect()?;
         }
-        self.failed_terms = if has_failure {
-            self.failed_terms + 1
-        } else {
-            0
-        };
+        let failed_terms = self.failed_terms.get_mut();
+        *failed_terms = if has_failure { *failed_terms + 1 } else { 0 };
         self.failed_assignments = (has_failure && !has_moved).then(|| plan.assignments.clone());
 
-        match (next, ended) {
-            (_, ended) if stop.is_cancelled() => ended.map(|()| None),
+        match next {
+            _ if stop.is_cancelled() => ended.map(|()| TermEnd::Stopped),
             // The other server may have other records.
-            _ if has_moved => Ok(Some(ControllerPlan {
+            _ if has_moved => Ok(TermEnd::Next(ControllerPlan {
                 is_confirmed: false,
                 ..plan.clone()
             })),
-            (Some(next), _) => next.map(Some),
-            (None, Ok(())) => Ok(None),
-            (None, Err(error)) => match stop
-                .run_until_cancelled(self.explain(plan, &error))
-                .await
-                .flatten()
-            {
-                Some(next) => Ok(Some(next)),
-                None => Err(error),
-            },
+            Some(end) => Ok(end),
+            None => ended.map(|()| TermEnd::Next(plan.clone())),
         }
+    }
+
+    fn is_retry(&self, plan: &ControllerPlan) -> bool {
+        self.failed_assignments.as_ref() == Some(&plan.assignments)
     }
 
     /// Opens the pipelines that replicate, and shows all. Also returns the statuses of the others.
@@ -313,7 +396,7 @@ impl DaemonController {
             assignment.is_none()
         });
 
-        let is_retry = self.failed_assignments.as_ref() == Some(&plan.assignments);
+        let is_retry = self.is_retry(plan);
         let mut fresh_status = |name: &str| {
             let status = self
                 .statuses
@@ -371,8 +454,13 @@ impl DaemonController {
         Ok((pipelines, statuses))
     }
 
-    /// Returns the plan of the next term, once there is a reason for one.
-    async fn watch(&self, plan: &ControllerPlan, running: &[LiveStatus]) -> Result<ControllerPlan> {
+    /// Waits for a reason to end the term.
+    async fn watch(
+        &self,
+        plan: &ControllerPlan,
+        running: &[LiveStatus],
+        failures: PipelineFailures,
+    ) -> TermEnd {
         let command = async {
             while self
                 .assigned(plan)
@@ -388,9 +476,42 @@ impl DaemonController {
             }
         };
         tokio::select! {
-            () = moved => Ok(plan.clone()),
-            () = command => self.plan(PlanInquiryScope::Brief, Some(plan)).await,
-            next = self.watch_topology(plan, running) => next,
+            () = moved => TermEnd::Next(plan.clone()),
+            () = command => TermEnd::Next(self.plan(PlanInquiryScope::Brief, Some(plan)).await),
+            end = Box::pin(self.watch_pipelines(plan, running, failures)) => end,
+        }
+    }
+
+    /// Waits until the topology changes, a failed pipeline is due for a retry, or a failure is fatal.
+    async fn watch_pipelines(
+        &self,
+        plan: &ControllerPlan,
+        running: &[LiveStatus],
+        mut failures: PipelineFailures,
+    ) -> TermEnd {
+        let mut longest_pause = LONGEST_PAUSE;
+        loop {
+            let mut errors = tokio::select! {
+                biased;
+                errors = failures.until_all_failed() => errors,
+                next = self.watch_topology(plan, running, longest_pause) => return TermEnd::Next(next),
+            };
+            let last = errors.len() - 1;
+
+            if let Some(next) = Box::pin(self.explain(plan, &errors[0])).await {
+                log_failure(&errors[last], "a pipeline has stopped");
+                return TermEnd::Next(next);
+            }
+            if let Some(fatal) = self.find_fatal_error(plan, &errors).await {
+                if fatal != last {
+                    log_failure(&errors[last], "a pipeline has stopped");
+                }
+                return TermEnd::Fatal(errors.swap_remove(fatal));
+            }
+
+            log_failure(&errors[last], STAYS_UP);
+            failures.confirm_staying_up();
+            longest_pause = self.written.timing.periods.retry * RETRIES_IN_LONGEST_PAUSE;
         }
     }
 
@@ -399,7 +520,8 @@ impl DaemonController {
         &self,
         plan: &ControllerPlan,
         running: &[LiveStatus],
-    ) -> Result<ControllerPlan> {
+        longest_pause: Duration,
+    ) -> ControllerPlan {
         let periods = self.written.timing.periods;
         let is_idle = plan
             .assignments
@@ -415,11 +537,12 @@ impl DaemonController {
 
         loop {
             sleep(periods.tick).await;
+            if running.iter().all(is_following) {
+                *self.failed_terms.lock() = 0;
+            }
             if retry_at.is_none() && running.iter().any(has_stopped) {
-                retry_at = Some(
-                    Instant::now()
-                        + backoff::pause(periods.retry, LONGEST_PAUSE, self.failed_terms),
-                );
+                let pause = backoff::pause(periods.retry, longest_pause, *self.failed_terms.lock());
+                retry_at = Some(Instant::now() + pause);
             }
             // A pipeline that waits for a site, or for an operator, may point the wrong way by now.
             let is_stuck = running.iter().any(|status| {
@@ -430,11 +553,11 @@ impl DaemonController {
                 continue;
             }
 
-            let next = self.plan(inquiry, Some(plan)).await?;
+            let next = self.plan(inquiry, Some(plan)).await;
             if next.assignments != plan.assignments
                 || retry_at.is_some_and(|at| at <= Instant::now())
             {
-                return Ok(next);
+                return next;
             }
             is_confirmed |= next.is_confirmed;
             inquiry = PlanInquiryScope::Sites;
@@ -442,8 +565,12 @@ impl DaemonController {
         }
     }
 
-    /// Returns the next plan, if a command is why the pipelines of `plan` have ended with `error`.
-    async fn explain(&mut self, plan: &ControllerPlan, error: &Error) -> Option<ControllerPlan> {
+    /// Returns the next plan, if a command is why the pipelines of `plan` have ended with `error`, or a server that has moved.
+    async fn explain(&self, plan: &ControllerPlan, error: &Error) -> Option<ControllerPlan> {
+        if self.has_moved() {
+            return Some(plan.clone());
+        }
+
         if error.kind() == ErrorKind::Fenced {
             for (sites, one) in self.assigned(plan) {
                 if sites
@@ -451,7 +578,7 @@ impl DaemonController {
                     .await
                     .unwrap_or_default()
                 {
-                    return self.plan(PlanInquiryScope::Brief, Some(plan)).await.ok();
+                    return Some(self.plan(PlanInquiryScope::Brief, Some(plan)).await);
                 }
             }
         }
@@ -463,13 +590,15 @@ impl DaemonController {
                     && is_unclaimed(sites, one.direction).await
                 {
                     let refused = (one.direction, error.to_string());
-                    self.refused_copies.insert(sites.name().to_owned(), refused);
+                    self.refused_copies
+                        .lock()
+                        .insert(sites.name().to_owned(), refused);
                 }
             }
         }
 
         for inquiry in [PlanInquiryScope::Brief, PlanInquiryScope::Sites] {
-            let next = self.plan(inquiry, Some(plan)).await.ok()?;
+            let next = self.plan(inquiry, Some(plan)).await;
             if next.assignments != plan.assignments {
                 return Some(next);
             }
@@ -501,17 +630,17 @@ impl DaemonController {
         &self,
         inquiry: PlanInquiryScope,
         current: Option<&ControllerPlan>,
-    ) -> Result<ControllerPlan> {
+    ) -> ControllerPlan {
         let assign = |(index, sites)| {
             let current = current.map(|plan: &ControllerPlan| &plan.assignments[index]);
             Box::pin(self.assign(sites, inquiry, current))
         };
-        let all = try_join_all(self.clusters.iter().enumerate().map(assign)).await?;
+        let all = join_all(self.clusters.iter().enumerate().map(assign)).await;
 
-        Ok(ControllerPlan {
+        ControllerPlan {
             is_confirmed: all.iter().all(|(_, is_confirmed)| *is_confirmed),
             assignments: all.into_iter().map(|(assignment, _)| assignment).collect(),
-        })
+        }
     }
 
     /// Observes one cluster. Also returns whether that has left no site to be asked.
@@ -520,16 +649,16 @@ impl DaemonController {
         sites: &ClusterSites,
         inquiry: PlanInquiryScope,
         current: Option<&ClusterAssignment>,
-    ) -> Result<(ClusterAssignment, bool)> {
+    ) -> (ClusterAssignment, bool) {
         if self.is_yielding(sites) {
             let direction = current.map_or_else(|| sites.cached_direction(), |one| one.direction);
-            return Ok((
+            return (
                 ClusterAssignment {
                     duty: ControllerDuty::Yield,
                     direction,
                 },
                 true,
-            ));
+            );
         }
 
         let mut view = match inquiry {
@@ -537,7 +666,11 @@ impl DaemonController {
             PlanInquiryScope::Sites => sites.observe_sites().await,
             PlanInquiryScope::SitesAndBackup => sites.observe().await,
         };
-        let assignment = self.decide(&mut view).await?;
+        let assignment = self.decide(&mut view).await;
+        let assignment = assignment.unwrap_or_else(|error| ClusterAssignment {
+            duty: ControllerDuty::Wait(error.to_string()),
+            direction: view.topology.direction(),
+        });
         let topology = &view.topology;
         let is_confirmed = ConfiguredSite::BOTH
             .iter()
@@ -551,7 +684,7 @@ impl DaemonController {
                 && !topology.reading(one.direction.source.other()).is_answer()
                 && !matches!(assignment.duty, ControllerDuty::Wait(_))
         });
-        Ok((outlasting.cloned().unwrap_or(assignment), is_confirmed))
+        (outlasting.cloned().unwrap_or(assignment), is_confirmed)
     }
 
     async fn decide(&self, view: &mut ClusterView) -> Result<ClusterAssignment> {
@@ -561,8 +694,14 @@ impl DaemonController {
             .await?
         {
             Ok(actions) => actions,
-            Err(refusal @ Refusal::ForeignPrimary(_)) => {
-                return Err(view.error(&refusal).during(format!("run {name}")));
+            // The pipeline makes the same refusal before it writes, and its backup outlives that.
+            Err(Refusal::ForeignPrimary(_))
+                if view.sites.cached_direction().source == ConfiguredSite::Src =>
+            {
+                return Ok(ClusterAssignment {
+                    duty: ControllerDuty::Replicate,
+                    direction: view.sites.cached_direction(),
+                });
             }
             Err(refusal) => {
                 view.remember()?;
@@ -593,10 +732,15 @@ impl DaemonController {
             }
         };
         let direction = view.topology.direction_from(source);
-        let duty = match (obstacle, self.refused_copies.get(&name)) {
+        // A cluster that was promoted or restored is no first start.
+        if direction.timeline != TimelineId::INITIAL {
+            *self.stage.lock() = ProcessStage::Established;
+        }
+        let refused_copy = self.refused_copies.lock().get(&name).cloned();
+        let duty = match (obstacle, refused_copy) {
             (Some(error), _) => ControllerDuty::Protect(error.to_string()),
             (None, Some((refused, why)))
-                if *refused == direction && is_unclaimed(&view.sites, direction).await =>
+                if refused == direction && is_unclaimed(&view.sites, direction).await =>
             {
                 ControllerDuty::Protect(format!(
                     "{}. Its copy was refused: {why}",
@@ -655,6 +799,10 @@ async fn is_unclaimed(sites: &ClusterSites, direction: ReplicationDirection) -> 
         sites.pipeline_owner(direction.source.other()).await,
         Ok(None)
     )
+}
+
+fn is_following(status: &LiveStatus) -> bool {
+    status.get().progress.phase == PipelinePhase::Following
 }
 
 fn has_stopped(status: &LiveStatus) -> bool {

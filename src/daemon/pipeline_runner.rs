@@ -17,6 +17,7 @@ use driftless_core::timing_settings::wall_clock;
 use driftless_engine::diff::comparison_counts::ComparisonCounts;
 use driftless_engine::engine_status::{EngineStatus, PipelinePhase};
 use driftless_engine::pipeline::RepairRequest;
+use driftless_engine::pipeline_gauges;
 use driftless_engine::status_reason::StatusReason;
 use driftless_journal::relay::{AckPolicy, JournalRelay};
 use futures_util::future::join_all;
@@ -27,10 +28,12 @@ use tokio_util::sync::CancellationToken;
 
 use crate::backup::backup_only_pipeline;
 use crate::backup::continuous_backup::ContinuousBackup;
-use crate::config::{BackupConfig, Config, PipelineRef};
+use crate::config::{Config, PipelineRef};
 use crate::daemon::background_capture::BackgroundCaptureStarter;
 use crate::daemon::consumer_group::ConsumerGroupMember;
+use crate::daemon::exit_policy::{self, PipelineTrace};
 use crate::daemon::login_probe::LoginProbedEndpoint;
+use crate::daemon::pipeline_failures::{FailureReporter, PipelineFailures, log_failure};
 use crate::daemon::{clock_skew_repair, drift_monitor, loop_detection};
 use crate::objects::announced_recordings::AnnouncedSessions;
 use crate::objects::continuous_sync::RecordingAnnouncer;
@@ -56,6 +59,8 @@ pub(crate) struct OpenedPipelines {
     jobs: Vec<OpenedPipelineJob>,
     /// The readers of journaled sources, by the folders of their journals.
     readers: BTreeMap<PathBuf, Arc<JournalRelay>>,
+    /// Set if a controller decides what a failure means.
+    reporter: Option<FailureReporter>,
 }
 
 /// The pipelines of a process, for its pages.
@@ -97,13 +102,12 @@ enum PipelineKind {
 }
 
 impl OpenedPipelineJob {
-    /// Runs the pipeline. If it fails, its history goes on for as long as one of its `peers` keeps the process alive.
-    /// An auth server on the replica never ends a backup (P16).
+    /// Runs the pipeline. With a `reporter`, its history and its backup outlive its failure, until the term ends (P16).
     async fn run(
         self,
         config: &Config,
         stops: PipelineStopTokens,
-        peers: Vec<LiveStatus>,
+        reporter: Option<FailureReporter>,
     ) -> Result<()> {
         let name = self.status.get().name;
         let leader = self.leader.clone();
@@ -141,7 +145,6 @@ impl OpenedPipelineJob {
             }
         }));
         let has_history = self.stand_in.is_some();
-        let has_backup = self.backup.is_some();
         let work = async {
             let local = StateDir::new(&config.state_dir, &name);
             let logins = self
@@ -164,34 +167,34 @@ impl OpenedPipelineJob {
             report_end(&local, &self.status, &ended);
             self.ended.cancel();
 
-            let is_replica_in_use = ended
-                .as_ref()
-                .is_err_and(|error| error.kind() == ErrorKind::Live);
-            let goes_on = || {
-                let has_peer = peers
-                    .iter()
-                    .any(|peer| peer.get().progress.phase != PipelinePhase::Stopped);
-                !term.is_cancelled() && (has_peer || (has_backup && is_replica_in_use))
-            };
-            if let Err(error) = &ended
-                && error.kind() != ErrorKind::Fenced
-                && has_history
-                && goes_on()
-            {
-                tracing::warn!(%error, "a pipeline has stopped; the others continue, and so does its history");
-                while goes_on() {
-                    tokio::time::sleep(Duration::from_millis(50)).await;
+            match (ended, &reporter) {
+                (Err(error), Some(reporter)) if !term.is_cancelled() => {
+                    // A source may allow only one reader, and that is the new owner.
+                    let keeps_history = has_history && error.kind() != ErrorKind::Fenced;
+                    reporter.report(&name, error)?;
+                    if keeps_history {
+                        term.cancelled().await;
+                    }
+                    Ok(())
                 }
+                (ended, _) => ended,
             }
-            ended
         };
         let work = async {
             let Some(mut stand_in) = self.stand_in else {
                 return work.await;
             };
+            let outlived = async {
+                self.ended.cancelled().await;
+                match &reporter {
+                    Some(reporter) => reporter.stays_up.cancelled().await,
+                    None => std::future::pending().await,
+                }
+            };
             tokio::select! {
+                biased;
                 ended = work => ended,
-                never = Box::pin(stand_in.run(&self.status, leader.as_ref())) => never,
+                never = Box::pin(stand_in.run(&self.status, leader.as_ref(), outlived)) => never,
             }
         };
         match self.backup {
@@ -216,6 +219,7 @@ impl OpenedPipelines {
             config: Arc::clone(config),
             jobs: Vec::new(),
             readers: BTreeMap::new(),
+            reporter: None,
         };
         let kinds = PipelineRef::all(config);
         for &kind in &kinds {
@@ -389,6 +393,20 @@ impl OpenedPipelines {
         }
     }
 
+    /// Makes the pipelines report their failures, and not return them. Recordings alone are no reason to go on beside
+    /// failed replicas.
+    pub(super) fn report_failures(&mut self) -> PipelineFailures {
+        let has_replicas = !self.config.pipelines.is_empty();
+        let working = self
+            .jobs
+            .iter()
+            .filter(|job| !has_replicas || matches!(job.sides, PipelineKind::Rows(_)))
+            .map(|job| job.status.get().name);
+        let (reporter, failures) = PipelineFailures::channel(working.collect());
+        self.reporter = Some(reporter);
+        failures
+    }
+
     /// Returns the status of each pipeline.
     pub(crate) fn statuses(&self) -> Vec<LiveStatus> {
         self.jobs.iter().map(|job| job.status.clone()).collect()
@@ -457,10 +475,10 @@ impl OpenedPipelines {
     }
 
     /// Runs the pipelines until all have ended. When the last pipeline that copies rows ends, stops the pipelines that
-    /// copy objects.
+    /// copy objects; after [`Self::report_failures`], not before the term ends.
     ///
     /// # Errors
-    /// The first error that ended a pipeline. It is returned once all pipelines have ended.
+    /// The first error that ended a pipeline, and was not reported. It is returned once all pipelines have ended.
     pub(crate) async fn run(self, stops: &PipelineStopTokens) -> Result<()> {
         // Objects stop last, so that they get the recordings that the last audit events announce.
         let stop_objects = if self.config.pipelines.is_empty() {
@@ -471,11 +489,6 @@ impl OpenedPipelines {
         // `rows` has the journal of each task that copies rows.
         let mut running = JoinSet::new();
         let mut rows = HashMap::new();
-        let of_rows = self
-            .jobs
-            .iter()
-            .filter(|job| matches!(job.sides, PipelineKind::Rows(_)));
-        let peers: Vec<_> = of_rows.map(|job| job.status.clone()).collect();
         for job in self.jobs {
             let (term, reader) = match &job.sides {
                 PipelineKind::Rows(route) => (
@@ -491,9 +504,9 @@ impl OpenedPipelines {
                 term,
                 ..stops.clone()
             };
-            let peers = peers.clone();
+            let reporter = self.reporter.clone();
             let task = running
-                .spawn(async move { job.run(&config, stops, peers).await })
+                .spawn(async move { job.run(&config, stops, reporter).await })
                 .id();
             rows.extend(reader.map(|reader| (task, reader)));
         }
@@ -516,12 +529,14 @@ impl OpenedPipelines {
                 result = result.and(reader.close().await);
             }
             if name.is_some() && rows.is_empty() {
+                if self.reporter.is_some() {
+                    stops.term.cancelled().await;
+                }
                 stop_objects.cancel();
             }
             let Err(error) = result else { continue };
             if matches!(error.kind(), ErrorKind::Fenced | ErrorKind::Live) {
-                // Each promotion ends pipelines so. The caller finds out whether this was one.
-                tracing::warn!(%error, "a pipeline has stopped");
+                log_failure(&error, "a pipeline has stopped");
             } else if !running.is_empty() && !stop_objects.is_cancelled() {
                 tracing::error!(%error, "a pipeline has stopped; the others continue");
             } else if of_rows.is_err() || name.is_none() {
@@ -545,6 +560,9 @@ fn report_end(local: &StateDir, status: &LiveStatus, ended: &Result<()>) {
         local.save_end_reason(error);
     }
     status.show(PipelinePhase::Stopped, error.map(StatusReason::Failed));
+
+    let status = status.get();
+    pipeline_gauges::status(&pipeline_gauges::PipelineGauges::new(&status.name), &status);
 }
 
 /// Runs a pipeline. If its source is a partition of a Kafka topic, runs it only while the consumer group assigns that
@@ -800,7 +818,11 @@ async fn connect(route: &mut OpenPipeline, status: &LiveStatus) -> Result<()> {
         });
         if !has_connected && matches!(&connected, Err(error) if error.kind() == ErrorKind::Refused)
         {
-            has_connected = Box::pin(has_backup_of_both_sides(route)).await;
+            let backup = route.pipeline.backup.as_ref();
+            let places = [&route.source.place, &route.sink.place];
+            let limit = route.timing.limits.request;
+            has_connected = exit_policy::find_trace_in_backup(backup, &places, limit).await
+                == PipelineTrace::Found;
         }
 
         let error = match connected {
@@ -828,21 +850,6 @@ async fn connect(route: &mut OpenPipeline, status: &LiveStatus) -> Result<()> {
         tried = tried.wrapping_add(1);
         tokio::time::sleep(route.timing.periods.retry).await;
     }
-}
-
-/// Whether the pipeline's backup was last written by a process with these sides.
-async fn has_backup_of_both_sides(route: &OpenPipeline) -> bool {
-    let Some(Ok(backup)) = route.pipeline.backup.as_ref().map(BackupConfig::open) else {
-        return false;
-    };
-    let head = tokio::time::timeout(route.timing.limits.request, Box::pin(backup.head())).await;
-    let Ok(Ok(Some(head))) = head else {
-        return false;
-    };
-
-    [&route.source.place, &route.sink.place]
-        .into_iter()
-        .all(|place| head.origin.sites.contains(place))
 }
 
 /// Returns the routes of the control socket. `requests` takes requests for a repair.

@@ -118,8 +118,8 @@ pub struct ChaosMachine {
     restart_at: Option<Instant>,
     /// How `run` has last ended by itself.
     pub last_exit: Option<CommandResult>,
-    /// Whether `run` has met a promotion, and no fault that could excuse its end.
-    pub must_stay_up: bool,
+    /// Such an end that no takeover explains, until the oracle has heard of it.
+    complaint: Option<String>,
 }
 
 impl ChaosMachine {
@@ -137,7 +137,7 @@ impl ChaosMachine {
             daemon: None,
             restart_at: None,
             last_exit: None,
-            must_stay_up: false,
+            complaint: None,
         }
     }
 
@@ -268,21 +268,20 @@ impl ChaosMachine {
 
     /// Stops `run` as a service manager does: SIGTERM, and SIGKILL after a while.
     pub fn stop(&mut self) {
-        if let Some(daemon) = &mut self.daemon
-            && !daemon.has_ended()
-        {
+        self.notice_exit();
+        if let Some(mut daemon) = self.daemon.take() {
             kill_process(Pid::from_child(&daemon.child), Signal::TERM).unwrap();
             within(Duration::from_secs(5), || daemon.has_ended());
+            self.reap(daemon);
         }
-        self.kill();
         self.restart_at = None;
     }
 
     pub fn kill(&mut self) {
+        self.notice_exit();
         if let Some(daemon) = self.daemon.take() {
             self.reap(daemon);
         }
-        self.must_stay_up = false;
     }
 
     /// Kills `run`, and loses `state_dir`.
@@ -294,19 +293,25 @@ impl ChaosMachine {
         }
     }
 
-    /// Starts `run` if that is due. Describes its end, if it has just ended although it had to stay up.
-    pub fn supervise(&mut self) -> Option<String> {
+    /// Notes if `run` has ended by itself.
+    fn notice_exit(&mut self) {
         if let Some(daemon) = self.daemon.take_if(ChildProcess::has_ended) {
             let exit = self.reap(daemon);
             let was_taken_over = exit.code == Some(3);
-            let complaint = (self.must_stay_up && !was_taken_over).then(|| exit.summary());
+            if !was_taken_over {
+                self.complaint = Some(exit.summary());
+            }
             self.last_exit = Some(exit);
-            return complaint;
         }
+    }
+
+    /// Starts `run` if that is due. Describes its end, if it has ended for any reason but a takeover since the last call.
+    pub fn supervise(&mut self) -> Option<String> {
+        self.notice_exit();
         if self.restart_at.is_some_and(|at| at < Instant::now()) {
             self.start();
         }
-        None
+        self.complaint.take()
     }
 
     /// What `run` serves as `/status.json`.

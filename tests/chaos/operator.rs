@@ -161,15 +161,6 @@ impl ChaosWorld {
             _ => {}
         }
 
-        for machine in &mut self.machines {
-            let is_at_work = machine.status().is_some_and(|status| {
-                let state = &status["pipelines"][0]["state"];
-                state == "held"
-                    || (self.damage.is_none() && (state == "following" || state == "passive"))
-            });
-            machine.must_stay_up = is_at_work && self.replica == ReplicaCondition::Following;
-        }
-
         // Nobody forces the promotion of a site that is known to be harmed.
         let goal = if self.replica == ReplicaCondition::Harmed {
             OperatorGoal::TakeNoAdvice
@@ -525,9 +516,6 @@ impl ChaosWorld {
 
     /// Follows advice until `run` says that it has caught up, and the tester's clients agree.
     pub fn converge(&mut self) -> OracleResult {
-        self.machines
-            .iter_mut()
-            .for_each(|machine| machine.last_exit = None);
         let mut typed = BTreeMap::<String, Instant>::new();
         let mut last_answer = String::new();
         let mut lacking = None;
@@ -568,10 +556,6 @@ impl ChaosWorld {
                 .into_iter()
                 .min_by_key(|line| typed.get(line).copied())
             {
-                world
-                    .machines
-                    .iter_mut()
-                    .for_each(|machine| machine.last_exit = None);
                 if line.starts_with("run") {
                     world.go_to_owner();
                     world.machine().start_as(&line);
@@ -608,11 +592,6 @@ impl ChaosWorld {
     }
 
     fn advice_of_daemons(&self) -> Vec<String> {
-        let exits = self.machines.iter().flat_map(|machine| &machine.last_exit);
-        let said = self
-            .statuses()
-            .into_iter()
-            .chain(exits.map(|exit| exit.event("error")));
-        OperatorGoal::Keep(self.primary).advice(&said.collect(), "run")
+        OperatorGoal::Keep(self.primary).advice(&self.statuses().into(), "run")
     }
 }

@@ -37,7 +37,7 @@ pub enum ViolationKind {
     GateShut,
     /// A good copy exists, but the printed commands do not lead to a protected cluster.
     DeadEnd,
-    /// `run` has ended because of a promotion or a failback.
+    /// `run` has ended by itself, and not because another process has taken over.
     RunEnded,
     /// The program or the tester has panicked.
     Panic,
@@ -257,17 +257,13 @@ impl ChaosWorld {
         Ok(())
     }
 
-    /// Waits until `run` holds the damage, or refuses to start because of it.
+    /// Waits until `run` holds the damage, or refuses the source because of it.
     pub fn await_hold(&mut self) -> OracleResult {
-        self.machines
-            .iter_mut()
-            .for_each(|machine| machine.last_exit = None);
         let mut is_held = false;
         let is_noticed = self.wait(|world| {
             world.judge_sites()?;
             is_held = world.is_in_state("held");
-            let mut exits = world.machines.iter().flat_map(|machine| &machine.last_exit);
-            // A new pod refuses a source that is not the cluster. Beside other pipelines, its process lives on.
+            // A new pod refuses a source that is not the cluster.
             let is_refused = world.statuses().iter().any(|status| {
                 let state = &status["pipelines"][0];
                 state["state"] == "stopped"
@@ -275,7 +271,7 @@ impl ChaosWorld {
                         .to_string()
                         .contains("driftless promote --source-lost")
             });
-            Ok(is_held || is_refused || exits.any(|exit| exit.code == Some(2)))
+            Ok(is_held || is_refused)
         })?;
         if !is_noticed {
             return self.abort(

@@ -202,22 +202,6 @@ impl ChaosWorld {
     }
 
     fn take(&mut self, step: ChaosStep) -> OracleResult {
-        if matches!(
-            step,
-            ChaosStep::Strike(..)
-                | ChaosStep::PurgeTwice
-                | ChaosStep::PurgeAfterClone
-                | ChaosStep::HandOver
-                | ChaosStep::ReturnAfterPurge
-                | ChaosStep::ReturnAfterWipe
-                | ChaosStep::Disconnect(..)
-                | ChaosStep::LoseRegion(_)
-                | ChaosStep::UseReplica(_)
-        ) {
-            self.machines
-                .iter_mut()
-                .for_each(|machine| machine.must_stay_up = false);
-        }
         match step {
             ChaosStep::Routine(..) => unreachable!("`routine` plays these sequences"),
             ChaosStep::Write => self.write(),

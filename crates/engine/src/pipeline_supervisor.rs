@@ -313,8 +313,7 @@ impl EnginePipeline {
         let Some(record) = record else {
             return Err(Error::config(format!(
                 "cannot continue pipeline {}: its record is gone from the destination, because an operator removed the \
-                 record or emptied the destination; driftless writes nothing more there; to copy everything again, \
-                 start `run` again",
+                 record or emptied the destination; `run` copies everything again if the destination is empty",
                 self.settings.id
             )));
         };

@@ -10,6 +10,8 @@ use driftless_testkit::teleport::{PgDb, SqliteDb, items};
 use driftless_testkit::until::PATIENCE;
 use serde_json::json;
 
+use crate::support::refusals::assert_refuses;
+
 /// A pipeline that must be refused, and the words that give the reason.
 struct RefusedPipeline {
     name: String,
@@ -577,12 +579,7 @@ fn a_refused_takeover_does_not_fence_the_owner() {
     owner.done("clone", &[]);
     let before = std::fs::read(sink.file()).unwrap();
     for verb in ["run", "clone"] {
-        let refused = stranger.run(verb, &["--takeover"]);
-        assert!(
-            refused.code == Some(2) && refused.stderr.contains("changed nothing"),
-            "{}",
-            refused.stderr
-        );
+        assert_refuses(&stranger, verb, &["--takeover"], &["changed nothing"]);
         assert!(
             std::fs::read(sink.file()).unwrap() == before,
             "{verb} has written to the destination"

@@ -11,13 +11,14 @@ use std::time::Duration;
 use driftless_testkit::boto::{self, DynamoDb};
 use driftless_testkit::port;
 use driftless_testkit::program::{RunningProgram, TestSite, get};
-use driftless_testkit::teleport::SqliteDb;
+use driftless_testkit::teleport::{SqliteDb, assert_same, now_us};
 use driftless_testkit::until::{PATIENCE, within};
 use serde_json::{Value, json};
 
 use crate::support::auth_server::{new_cluster, teleport};
 use crate::support::cluster::{cluster_items, heartbeat, item};
 use crate::support::output::{assert_says, type_command};
+use crate::support::refusals::until_refused;
 
 /// The part of a webhook's address that must stay secret.
 const TOKEN: &str = "T0KEN-OF-THE-WEBHOOK";
@@ -346,23 +347,77 @@ fn a_pipeline_that_stops_beside_another_is_told() {
 }
 
 #[test]
-fn a_process_that_ends_by_itself_says_why_and_a_crash_loop_says_it_once() {
-    let watched = MonitoredSite::new("verdict-end");
+fn a_process_whose_only_pipeline_has_stopped_says_why_and_goes_on_by_itself() {
+    let watched = MonitoredSite::new("verdict-stays");
     let mut running = watched.protect(&watched.cluster("src"), "");
 
     watched.sqlite("dst").put(&heartbeat("stray"));
-    watched
-        .site
-        .wait("the process ends", PATIENCE, || !running.is_running());
-    let notice = watched.receiver.last_verdict();
-    assert_eq!(notice["verdict"]["level"], "unprotected", "{notice}");
+    until_refused(&watched.site, &mut running);
+    let notice = watched.agree("unprotected", None);
     assert!(
         notice["text"].to_string().contains("auth server"),
         "{notice}"
     );
+    assert!(get(watched.listen, "/livez").unwrap().contains("200 OK"));
+
+    watched.sqlite("dst").delete("/authservers/stray");
+    watched.agree("protected", None);
+}
+
+#[test]
+fn a_new_pod_under_a_hold_keeps_its_pages_and_tells_the_remedy() {
+    let first = MonitoredSite::new("verdict-old-pod");
+    let source = first.cluster("src");
+    let running = first.protect(&source, "");
+    let replica = first.sqlite("dst");
+    let before = replica.dump(now_us());
+    source.delete("/authorities/host/example.com");
+    first.agree("degraded", Some("held"));
+    running.kill();
+
+    // An auth server has made a new cluster in the wiped backend.
+    let name = json!({"kind": "cluster_name", "spec": {"cluster_name": "example.com", "cluster_id": "planted-new"}});
+    source.put(&item("/cluster_configuration/name", &name));
+    let pod = MonitoredSite::new("verdict-new-pod");
+    pod.configure(&format!(
+        "name: a\nsrc: {}\ndst: {}",
+        source.yaml(),
+        replica.yaml()
+    ));
+    let mut running = pod.site.start("run", &[]);
+    until_refused(&pod.site, &mut running);
+
+    let notice = pod.agree("unprotected", None);
+    let remedy = "driftless promote --source-lost";
+    assert!(notice["text"].to_string().contains(remedy), "{notice}");
+    assert_same(&before, &replica.dump(now_us()));
+
+    assert_says(&type_command(&pod.site, remedy, &[]), 0, &[]);
+    pod.agree("unprotected", Some("no_replica"));
+    assert!(running.is_running());
+}
+
+#[test]
+fn a_process_that_ends_for_a_mistake_in_its_file_says_why_and_a_crash_loop_says_it_once() {
+    let watched = MonitoredSite::new("verdict-end");
+    let source = watched.cluster("src");
+    assert!(watched.protect(&source, "").stop(PATIENCE).success());
+
+    watched.site.timing("notify=1m");
+    watched.configure(&format!(
+        "name: a\nsrc: {}\ndst: {}",
+        source.yaml(),
+        watched.cluster("another").yaml()
+    ));
+    assert_says(&watched.site.run("run", &[]), 2, &["already holds"]);
+    let notice = watched.receiver.last_verdict();
+    assert_eq!(notice["verdict"]["level"], "unprotected", "{notice}");
+    assert!(
+        notice["text"].to_string().contains("already holds"),
+        "{notice}"
+    );
 
     let before = watched.receiver.notices().len();
-    watched.site.timing("notify=1m");
     assert_eq!(watched.site.run("run", &[]).code, Some(2));
     assert_eq!(watched.receiver.notices().len(), before);
 }

@@ -85,8 +85,9 @@ fn a_newer_manifest_is_refused() {
     fixture.sh(
         r#"sqlite3 b/sqlite.db "update driftless_pipeline set manifest = json_set(manifest, '$.format', 3)""#,
     );
-    let commands = ["run", "clone", "promote"];
+    let commands = ["clone", "promote"];
     assert_refused(&fixture, &commands, NEWER_RECORD, "b/sqlite.db");
+    assert_run_reports(&fixture, NEWER_RECORD, "b/sqlite.db");
 }
 
 #[test]
@@ -127,9 +128,10 @@ fn a_newer_journal_is_refused_and_not_taken_for_damage() {
         raise_version_of_segment(&fixture.site.folder().join(segment));
     }
 
-    let commands = ["history", "restore --to sqlite://$FOLDER/new", "run"];
+    let commands = ["history", "restore --to sqlite://$FOLDER/new"];
     let text = "it has format 2, but this version of driftless reads only format 1";
     assert_refused(&fixture, &commands, text, segments);
+    assert_run_reports(&fixture, text, segments);
 }
 
 /// Gives an object of a backup the version 2, with a valid signature of its manifest.

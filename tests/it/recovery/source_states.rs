@@ -31,6 +31,7 @@ use serde_json::json;
 
 use crate::support::cluster::cluster_items;
 use crate::support::output::{assert_says, event};
+use crate::support::refusals::assert_refuses;
 use crate::support::route_side::{ClusterWorkload, RouteSide};
 
 const HOST: &str = "/authorities/host/example.com";
@@ -240,12 +241,7 @@ fn survives(backend: &str, harm: SourceDamage) {
         crate::support::brake::held(site);
         assert!(running.stop(PATIENCE).success());
     } else if harm == OtherCluster {
-        assert_eq!(
-            site.start("run", &[]).ended(PATIENCE).code(),
-            Some(2),
-            "{}",
-            site.log()
-        );
+        assert_refuses(site, "run", &[], &["another cluster"]);
     }
     let receipt = event(&both(&["--json", "--source-lost"], 0), "receipt");
     assert_eq!(

@@ -10,6 +10,7 @@ use driftless_testkit::until::PATIENCE;
 use serde_json::Value;
 
 use crate::support::filtered_cluster::{cluster, delete, dumped, expiring, files_with, item, put};
+use crate::support::refusals::{assert_outlives, assert_refuses};
 use crate::support::route_side::RouteSide;
 
 /// A route between two stores, with a folder for SQLite files.
@@ -422,7 +423,7 @@ fn a_key_that_collides_with_a_renamed_one_stops_the_stream() {
         let program = site.start("run", &[]);
         site.until_caught_up(PATIENCE);
         put(&route.source, &item("/b/planted-k", "{}"));
-        assert_eq!(program.ended(PATIENCE).code(), Some(2), "{}", site.log());
+        assert_outlives(&site, program, &[]);
         assert!(
             site.log().contains("two keys could become one") && !site.log().contains("planted-k"),
             "{}",
@@ -430,8 +431,7 @@ fn a_key_that_collides_with_a_renamed_one_stops_the_stream() {
         );
         route.assert_sink(&[item("/b/k", "{}")]);
         for verb in ["clone", "run", "verify"] {
-            let finished = site.run(verb, &[]);
-            assert_eq!(finished.code, Some(2), "{verb}: {}", finished.stderr);
+            assert_refuses(&site, verb, &[], &["two keys could become one"]);
         }
         // An excluded key cannot collide.
         site.configure(&route.yaml("rename: { from: /a/, to: /b/ }\nexclude: [/b/]\n"));
@@ -473,13 +473,7 @@ fn a_changed_filter_is_resynced_or_refused() {
             "rename: { from: /a/, to: /b/ }\n",
         ] {
             site.configure(&route.yaml(rules));
-            let finished = site.run("run", &[]);
-            assert_eq!(finished.code, Some(2), "{}", finished.stderr);
-            assert!(
-                finished.stderr.contains("another name"),
-                "{}",
-                finished.stderr
-            );
+            assert_refuses(&site, "run", &[], &["another name"]);
         }
         drop(site.run("forget --slot-only", &[]));
     }

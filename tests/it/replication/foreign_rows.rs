@@ -8,6 +8,7 @@ use driftless_testkit::{boto, postgres};
 use serde_json::json;
 
 use crate::support::output::assert_says;
+use crate::support::refusals::{assert_outlives, assert_refuses};
 
 const ROWS: &str = "select string_agg(id || v, ',' order by id) from t";
 
@@ -37,12 +38,13 @@ fn yaml(source: &PgDb, sink: &PgDb) -> String {
 fn assert_refused(refused: &CommandOutput, why: &str) {
     assert_says(refused, 2, &[]);
     assert!(
-        refused.stderr.contains(why) && refused.stderr.contains("--replace-copy"),
+        refused.stderr.contains(why) && refused.stderr.contains(REMEDY),
         "{}",
         refused.stderr
     );
 }
 
+const REMEDY: &str = "--replace-copy";
 const OTHER: &str = "the source is not the one that was copied";
 
 #[test]
@@ -62,7 +64,7 @@ fn a_copy_of_tables_survives_a_recreated_or_emptied_source() {
     site.done("forget --slot-only", &[]);
     source.run("delete from t");
     for (verb, options) in [("run", &[][..]), ("clone", &[]), ("verify", &["--repair"])] {
-        assert_refused(&site.run(verb, options), "holds nothing any more");
+        assert_refuses(&site, verb, options, &["holds nothing any more", REMEDY]);
     }
     source.run("insert into t values (1, 'a'), (2, 'b'), (3, 'c')");
     follow(&[]);
@@ -79,7 +81,7 @@ fn a_copy_of_tables_survives_a_recreated_or_emptied_source() {
         .psql("postgres", &format!("create database \"{}\"", source.name));
     fill(&source, "(7, 'other')");
     for (verb, options) in [("run", &[][..]), ("clone", &[]), ("verify", &["--repair"])] {
-        assert_refused(&site.run(verb, options), OTHER);
+        assert_refuses(&site, verb, options, &[OTHER, REMEDY]);
     }
     assert_eq!(sink.run(ROWS), "1a,2b,3c");
     follow(&["--replace-copy"]);
@@ -117,13 +119,12 @@ fn a_copy_of_keys_survives_a_recreated_cluster() {
     // While the stream runs, the address starts to lead to another cluster.
     other.put(&format!("{prefix}followed"), "1");
     way.lead_to(other.port);
-    assert_eq!(program.ended(PATIENCE).code(), Some(2), "{}", site.log());
-    assert!(site.log().contains(OTHER), "{}", site.log());
+    assert_outlives(&site, program, &[OTHER]);
     assert_eq!(keys(), [format!("{prefix}one")]);
     site.configure(&format!("src: {}\ndst: {}\n", side(other), side(sink)));
-    assert_refused(&site.run("run", &[]), OTHER);
+    assert_refuses(&site, "run", &[], &[OTHER, REMEDY]);
     other.put(&format!("{prefix}other"), "1");
-    assert_refused(&site.run("run", &[]), OTHER);
+    assert_refuses(&site, "run", &[], &[OTHER, REMEDY]);
     assert_eq!(keys(), [format!("{prefix}one")]);
     site.done("clone", &["--replace-copy"]);
     assert_eq!(
@@ -182,17 +183,10 @@ fn a_second_unnamed_pipeline_does_not_take_the_copy_of_the_first() {
     TestSite::new("tenant1", &yaml(&one, &sink)).done("clone", &[]);
     let second = TestSite::new("tenant2", &yaml(&other, &sink));
     for verb in ["clone", "run"] {
-        let refused = second.run(verb, &[]);
-        assert_refused(&refused, OTHER);
+        let said = assert_refuses(&second, verb, &[], &[OTHER, REMEDY, "a `name` of its own"]);
         assert!(
-            refused.stderr.contains("a `name` of its own"),
-            "{}",
-            refused.stderr
-        );
-        assert!(
-            !refused.stderr.contains("standing by"),
-            "the refusal must come at once: {}",
-            refused.stderr
+            !said.contains("standing by"),
+            "the refusal must come at once: {said}"
         );
     }
     let checked = second.run("check", &["-v"]);
@@ -222,9 +216,11 @@ fn a_repeated_clone_deletes_only_what_the_source_deleted() {
 
     sink.run("insert into t values (77, 'written there')");
     for verb in ["clone", "run"] {
-        assert_refused(
-            &site.run(verb, &[]),
-            "another program has changed the replica",
+        assert_refuses(
+            &site,
+            verb,
+            &[],
+            &["another program has changed the replica", REMEDY],
         );
     }
     assert_eq!(sink.run(ROWS), "1a,2b,77written there");
@@ -435,11 +431,8 @@ fn the_reverse_direction_is_refused_while_the_first_one_runs() {
     assert!(program.stop(PATIENCE).success());
     let program = back.start("run", &[]);
     back.until_caught_up(PATIENCE);
-    assert_eq!(
-        onward.run("run", &[]).code,
-        Some(2),
-        "while `back` runs, the first direction must be refused"
-    );
+    // While `back` runs, the first direction must be refused.
+    assert_refuses(&onward, "run", &[], &["copies from `dst` into `src`"]);
     there.run("insert into t values (2, 'b')");
     back.until_caught_up(PATIENCE);
     assert_eq!(here.run(ROWS), "1a,2b");
@@ -454,24 +447,19 @@ fn the_reverse_direction_is_refused_while_the_first_one_runs() {
         yaml(&here, &there).replacen(&port, &by, 1)
     ));
     let mut programs = [program, onward.start("run", &[])];
-    let log = || back.log() + &onward.log();
+    let from = programs[1].log_start;
+    let log = || back.log() + &onward.log()[from..];
+    let refusals = || log().matches("copies from `dst` into `src`").count();
+    let before = refusals();
     onward.wait("the process waits for its source", PATIENCE, || {
         onward.log().contains("starting again")
     });
     way.set(NetworkFault::Fair);
-    let mut running = || {
-        programs
-            .iter_mut()
-            .map(RunningProgram::is_running)
-            .filter(|runs| *runs)
-            .count()
-    };
-    onward.wait("one of the two processes ends", PATIENCE, || running() == 1);
-    assert!(
-        log().matches("copies from `dst` into `src`").count() > 4,
-        "{}",
-        log()
-    );
+    onward.wait("one of the two processes stops writing", PATIENCE, || {
+        log().contains("driftless stays up")
+    });
+    assert!(refusals() > before, "{}", log());
+    assert!(programs.iter_mut().all(RunningProgram::is_running));
 }
 
 #[test]

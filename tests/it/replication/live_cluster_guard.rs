@@ -12,6 +12,7 @@ use serde_json::json;
 
 use crate::support::destination::TestDestination;
 use crate::support::output::assert_says;
+use crate::support::refusals::{assert_outlives, assert_refuses};
 
 fn item(key: &str, value: &[u8], expires: Option<i128>) -> TeleportItem {
     TeleportItem {
@@ -44,11 +45,15 @@ fn user() -> TeleportItem {
 /// Fails unless the command was refused because this auth server runs.
 fn assert_refused(refused: &CommandOutput, server: &str) {
     assert_says(refused, 2, &[]);
+    assert_names(&refused.stderr, server);
+}
+
+#[track_caller]
+fn assert_names(said: &str, server: &str) {
     let names = format!("auth server {server}.example.com ({server}) runs on it");
     assert!(
-        refused.stderr.contains(&names) && refused.stderr.contains("start again after"),
-        "{}",
-        refused.stderr
+        said.contains(&names) && said.contains("start again after"),
+        "{said}"
     );
 }
 
@@ -75,10 +80,10 @@ fn a_cluster_on_the_copy_survives(name: &str, sink: &TestDestination) {
     let running = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
     sink.put(&heartbeat("new", 0));
-    assert_eq!(running.ended(PATIENCE).code(), Some(2), "{}", site.log());
+    assert_names(&assert_outlives(&site, running, &[]), "new");
     sink.put(&user());
     source.put(&item("/late", b"planted-late", None));
-    assert_refused(&site.run("run", &[]), "new");
+    assert_names(&assert_refuses(&site, "run", &[], &[]), "new");
     assert!(sink.has(&user().key) && !sink.has("/late"));
 }
 
@@ -179,7 +184,7 @@ fn a_cluster_started_on_a_partial_copy_keeps_its_authorities() {
     assert_eq!(copying.ended(PATIENCE).code(), Some(2), "{}", site.log());
     assert!(copied() < 300, "the replica must end before it is complete");
     assert_refused(&site.run("clone", &[]), "early");
-    assert_refused(&site.run("run", &[]), "early");
+    assert_names(&assert_refuses(&site, "run", &[], &[]), "early");
     assert_eq!(authorities(), "planted-new");
 }
 
@@ -216,6 +221,6 @@ fn a_copied_heartbeat_does_not_block_a_restart_without_the_source() {
     assert!(!site.log().contains("auth server lost"), "{}", site.log());
     // The operator starts the cluster on the copy, but forgets to release it from the stream.
     sink.put(&heartbeat("standby", 0));
-    assert_eq!(running.ended(PATIENCE).code(), Some(2), "{}", site.log());
-    assert_refused(&site.run("run", &[]), "standby");
+    assert_names(&assert_outlives(&site, running, &[]), "standby");
+    assert_names(&assert_refuses(&site, "run", &[], &[]), "standby");
 }

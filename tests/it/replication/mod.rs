@@ -25,6 +25,7 @@ mod seeded_destination;
 mod shared_disk;
 mod shutdown;
 mod silent_side;
+mod stays_up;
 mod takeover;
 mod upgrade;
 mod verify;

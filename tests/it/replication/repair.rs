@@ -9,6 +9,7 @@ use driftless_testkit::teleport::{PgDb, SqliteDb, TeleportItem, assert_same, ite
 use driftless_testkit::until::PATIENCE;
 
 use crate::support::postgres::{OpenSession, raw_sides};
+use crate::support::refusals::{assert_outlives, assert_refuses};
 
 #[test]
 fn a_repair_returns_only_when_it_is_durable() {
@@ -83,18 +84,10 @@ fn a_partial_update_of_a_missing_row_names_the_repair() {
     site.until_caught_up(PATIENCE);
     sink.run("delete from big where id = 3");
     source.run("update big set small = 1");
-    assert_eq!(program.ended(PATIENCE).code(), Some(1), "{}", site.log());
-    assert!(
-        site.log()
-            .contains("has written to the destination\n\n  Correct the replica"),
-        "{}",
-        site.log()
-    );
-    assert_eq!(
-        site.run("run", &[]).code,
-        Some(1),
-        "without a repair, the next start fails, too"
-    );
+    let why = ["has written to the destination. Correct the replica"];
+    assert_outlives(&site, program, &why);
+    // Without a repair, the next start fails, too.
+    assert_refuses(&site, "run", &[], &why);
 
     let verdict = site.done("verify", &["--repair"]);
     assert_eq!(

@@ -4,6 +4,8 @@ use driftless_testkit::program::TestSite;
 use driftless_testkit::teleport::{SqliteDb, assert_same, items, now_us};
 use driftless_testkit::until::PATIENCE;
 
+use crate::support::refusals::until_refused;
+
 fn site(hint: &str) -> (TestSite, SqliteDb, SqliteDb) {
     let site = TestSite::new(hint, "");
     let source = SqliteDb::create(site.folder().join("src"), &items(5));
@@ -45,15 +47,15 @@ fn too_many_open_files_are_not_a_mistake_of_the_operator() {
 }
 
 #[test]
-fn a_removed_journal_is_created_by_the_next_start() {
+fn a_removed_journal_is_created_again() {
     let (site, source, sink) = site("removed-journal");
-    let running = site.start("run", &[]);
+    let mut running = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
     let journal = site.folder().join("state/a/journal");
     std::fs::rename(&journal, site.folder().join("removed")).unwrap();
     source.delete("/apps/foo");
-    assert_eq!(running.ended(PATIENCE).code(), Some(1), "{}", site.log());
-    let _restarted = site.start("run", &[]);
+    until_refused(&site, &mut running);
+    site.wait("the journal is back", PATIENCE, || journal.is_dir());
     site.until_caught_up(PATIENCE);
     assert_same(&source.dump(now_us()), &sink.dump(now_us()));
 }

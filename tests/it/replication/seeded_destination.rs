@@ -11,6 +11,7 @@ use driftless_testkit::until::PATIENCE;
 use serde_json::{Value, json};
 
 use crate::support::output::assert_says;
+use crate::support::refusals::assert_refuses;
 
 /// The differences between a source and an older state of it: changed, missing and additional items.
 struct SeedDrift {
@@ -341,14 +342,8 @@ fn a_copy_survives_when_another_cluster_replaces_its_source() {
             .into_iter()
             .chain(run)
         {
-            let refused = site.run(verb, options);
-            assert_eq!(refused.code, Some(2), "{verb}: {}", refused.stderr);
-            assert!(refused.stderr.contains(why), "{verb}: {}", refused.stderr);
-            assert!(
-                !refused.stderr.contains("planted-"),
-                "{verb}: {}",
-                refused.stderr
-            );
+            let said = assert_refuses(&site, verb, options, &[why]);
+            assert!(!said.contains("planted-"), "{verb}: {said}");
             assert_same(&copied, &sink.dump(now_us()));
         }
     }

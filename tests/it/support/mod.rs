@@ -20,6 +20,7 @@ pub mod output;
 pub mod planned_failover;
 pub mod postgres;
 pub mod recordings;
+pub mod refusals;
 pub mod route_side;
 pub mod stop_on_drop;
 pub mod timed_changes;

@@ -11,6 +11,7 @@ use driftless_testkit::until::{PATIENCE, until};
 use driftless_testkit::{port, postgres};
 
 use crate::support::output::assert_says;
+use crate::support::refusals::until_refused;
 
 fn count() -> usize {
     pick(2_000, 50_000)
@@ -258,19 +259,19 @@ fn an_emptied_destination_is_not_reported_as_claimed_by_another_process() {
     let server: &'static EtcdServer = etcd::own("emptied", EtcdRelease::usual(), &[]);
     let sink = EtcdDb::empty(server, "emptied");
     let site = site(&sink, &sqlite.yaml(), "");
-    let program = site.start("run", &[]);
+    let mut program = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
     server.ctl(&["del", "", "--prefix"]);
     sqlite.put(&item("/next", "1", None));
-    assert_eq!(program.ended(PATIENCE).code(), Some(2), "{}", site.log());
+    let log = until_refused(&site, &mut program);
     assert!(
-        site.log()
-            .contains("its record is gone from the destination"),
-        "{}",
-        site.log()
+        log.contains("its record is gone from the destination"),
+        "{log}"
     );
-    assert!(!site.log().contains("another process"), "{}", site.log());
-    let program = site.start("run", &[]);
+    assert!(!log.contains("another process"), "{log}");
+    site.wait("the copy begins again", PATIENCE, || {
+        !sink.dump().is_empty()
+    });
     site.until_caught_up(PATIENCE);
     assert_near(&readable(&sqlite.dump(now_us())), &sink.dump(), false);
     assert!(program.stop(PATIENCE).success(), "{}", site.log());

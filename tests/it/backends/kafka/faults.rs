@@ -13,6 +13,7 @@ use serde_json::{Value, json};
 
 use crate::support::kafka::{KafkaFixture, gaps, item};
 use crate::support::output::assert_says;
+use crate::support::refusals::{assert_outlives, assert_refuses};
 
 /// Returns how many partitions the process of `site` applies.
 fn applied_by(site: &TestSite) -> usize {
@@ -135,11 +136,7 @@ fn a_topic_that_has_lost_records_empties_no_copy_and_is_filled_again() {
         streams(&chain.applier).iter().all(waits)
     });
     assert_same(&before, &chain.sink.dump(now_us()));
-    assert_says(
-        &chain.capture.run("run", &[]),
-        2,
-        &["set the policy to `compact`"],
-    );
+    assert_refuses(&chain.capture, "run", &[], &["set the policy to `compact`"]);
     assert_says(
         &chain.capture.run("check", &["-v"]),
         1,
@@ -200,12 +197,12 @@ fn more_partitions_are_refused_and_keys_stay_where_they_are() {
         "",
     );
     for site in [capture, site("apply", &more, &chain.sink.yaml(), "")] {
-        assert_says(&site.run("run", &["--takeover"]), 2, &[refusal]);
+        assert_refuses(&site, "run", &["--takeover"], &[refusal]);
         assert_says(&site.run("check", &["-v"]), 1, &[refusal]);
     }
     figure(
         "kafka-partitions",
-        "3 grown to 5: both halves warn and keep 3; `partitions: 5` is refused with exit code 2",
+        "3 grown to 5: both halves warn and keep 3; `partitions: 5` is refused",
     );
 }
 
@@ -228,7 +225,7 @@ fn a_record_that_is_too_large_is_refused_by_name_and_blocks_no_consumer() {
         "insert into kv (key, value, revision) select convert_to('/tokens/planted' || n, 'UTF8'),
            convert_to(repeat('planted', n * n * n), 'UTF8'), gen_random_uuid() from generate_series(1, 13) n",
     );
-    assert_eq!(capture.ended(PATIENCE).code(), Some(1));
+    assert_outlives(&chain.capture, capture, &[]);
     let log = chain.capture.log();
     assert!(
         log.contains("write /tokens/… #")
@@ -466,19 +463,10 @@ fn no_partition_writes_over_a_live_cluster_and_none_takes_a_copied_heartbeat_for
     chain.until_equal();
 
     chain.sink.put(&heartbeat("new"));
-    assert_eq!(
-        applier.ended(PATIENCE).code(),
-        Some(2),
-        "{}",
-        chain.applier.log()
-    );
+    assert_outlives(&chain.applier, applier, &["auth server new runs on it"]);
     let before = chain.sink.dump(now_us());
     chain.change(2);
     chain.capture.until_caught_up(PATIENCE);
-    assert_says(
-        &chain.applier.run("run", &[]),
-        2,
-        &["auth server new runs on it"],
-    );
+    assert_refuses(&chain.applier, "run", &[], &["auth server new runs on it"]);
     assert_same(&before, &chain.sink.dump(now_us()));
 }

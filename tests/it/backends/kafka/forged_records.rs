@@ -7,6 +7,7 @@ use driftless_testkit::{port, postgres};
 
 use crate::support::kafka::{KafkaFixture, gaps, item};
 use crate::support::output::assert_says;
+use crate::support::refusals::assert_outlives;
 
 const KEY: &str = ", key: planted-kafka-key-000000000000000000000000A";
 const OTHER_KEY: &str = ", key: planted-kafka-key-111111111111111111111111A";
@@ -300,7 +301,7 @@ fn a_replay_of_an_aborted_transaction_hides_no_later_change() {
         "update kv set value = 'aborted'; insert into kv (key, value, revision)
            values ('/large', convert_to(repeat('x', 30000), 'UTF8'), gen_random_uuid())",
     );
-    assert_eq!(capture.ended(PATIENCE).code(), Some(1));
+    assert_outlives(&chain.capture, capture, &["takes only"]);
     let aborted: Vec<_> = records(&chain.topic)
         .into_iter()
         .filter(|record| !committed.contains(record))

@@ -7,6 +7,8 @@ use driftless_testkit::teleport::PgDb;
 use driftless_testkit::{etcd, postgres};
 use serde_json::json;
 
+use crate::support::refusals::assert_refuses;
+
 /// Returns the capture and the applier of a new topic in the raw layout, and the topic.
 fn sites(hint: &str, src: &str, dst: &str) -> (TestSite, TestSite, String) {
     let topic = name(hint);
@@ -316,13 +318,8 @@ fn a_mirrored_topic_is_refused() {
         config.replace(&kafka::shared().address(), &other.address()),
     )
     .unwrap();
-    for (verb, code) in [("check", 1), ("run", 2)] {
-        let refused = applier.run(verb, &[]);
-        let said = refused.stdout + &refused.stderr;
-        assert!(
-            refused.code == Some(code) && said.contains("it is a mirror of topic"),
-            "{said}"
-        );
+    for verb in ["check", "run"] {
+        assert_refuses(&applier, verb, &[], &["it is a mirror of topic"]);
     }
 }
 
@@ -351,7 +348,7 @@ fn a_record_has_a_large_value_once_and_a_larger_one_is_named() {
     let rows = "select md5(t::text) from t order by id";
     assert_eq!(sink.run(rows), source.run(rows));
     source.run("insert into t (id, a) values (4, repeat('a', 6100000))");
-    let refused = capture.run("run", &[]).stderr;
+    let refused = assert_refuses(&capture, "run", &[], &[]);
     assert!(
         refused.contains("public.t [4] (column \"a\": 6100000 bytes)")
             && refused.contains("=6291456"),

@@ -111,7 +111,7 @@ fn an_auth_server_on_the_replica_stops_no_backup() {
         let verdict = &status.json()["verdict"];
         assert!(!verdict.to_string().contains("backup_behind"), "{verdict}");
 
-        pod.log().matches("so does its history").count() >= 3
+        pod.log().matches("driftless stays up").count() >= 3
     });
     put(a, "/meanwhile");
     let copy = SqliteDb::at(pod.folder().join("copy"));

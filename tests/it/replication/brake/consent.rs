@@ -12,6 +12,7 @@ use crate::support::brake::{BrakeFixture, HOST, held, side, user};
 use crate::support::cluster::{cluster_items, item};
 use crate::support::installation::{self, Installation};
 use crate::support::output::assert_says;
+use crate::support::refusals::assert_refuses;
 use crate::support::route_side::RouteSide;
 
 const USERS: &str = "/web/users/";
@@ -249,7 +250,7 @@ fn a_source_that_went_back_does_not_overwrite_its_clone() {
     installation::replace_folder(&dump, &all.a.folder);
 
     for command in ["clone", "run"] {
-        assert_says(&all.pod.run(command, &[]), 2, &["when it was cloned"]);
+        assert_refuses(&all.pod, command, &[], &["when it was cloned"]);
     }
     assert!(installation::has(&all.b, "/locks/late"));
 
@@ -274,7 +275,7 @@ fn a_dump_that_was_loaded_into_the_same_table_does_not_overwrite_its_clone() {
 
     source.run("delete from kv; insert into kv table dump");
     for command in ["clone", "run"] {
-        assert_says(&site.run(command, &[]), 2, &["when it was cloned"]);
+        assert_refuses(&site, command, &[], &["when it was cloned"]);
     }
     assert!(installation::has(&replica, "/locks/late"));
 
