@@ -6,7 +6,7 @@
 //! still shown.
 
 use driftless_core::error::Result;
-use driftless_core::model::{BrakeHold, Checkpoint, PipelineRecord, TopicPartition, commit_time};
+use driftless_core::model::{Checkpoint, PipelineRecord, TopicPartition, commit_time};
 use driftless_core::timing_settings::wall_clock;
 use driftless_engine::engine_status::PipelinePhase;
 use driftless_engine::preflight;
@@ -63,7 +63,7 @@ pub(crate) async fn of_pipeline(
                 if view.state == PipelineState::Passive
                     && let Ok(Some(hold)) = in_time(&route, brake_hold::pending(&route)).await
                 {
-                    show_hold(&mut view, hold);
+                    brake_hold::show(&mut view, hold);
                 }
                 return Ok(view);
             }
@@ -189,7 +189,7 @@ pub(crate) async fn of_pipeline(
             .map(StatusReason::Tampered),
     );
     if let Ok(Some(hold)) = hold {
-        show_hold(&mut view, hold);
+        brake_hold::show(&mut view, hold);
     }
     view.reasons.extend(
         head.err()
@@ -271,16 +271,6 @@ async fn look_for_cluster(route: &OpenPipeline) {
         let looking = ca_pins::note(&route.local, &*route.whole_sink, &**codec);
         drop(tokio::time::timeout(route.timing.limits.status, looking).await);
     }
-}
-
-fn show_hold(view: &mut PipelineStatus, hold: BrakeHold) {
-    view.state = PipelineState::Held;
-    view.consistent = false;
-    view.lag_seconds = None;
-    view.lag_changes = None;
-    view.reasons = std::iter::once(StatusReason::Held(hold.into()))
-        .chain(view.reasons.iter().cloned())
-        .collect();
 }
 
 /// Returns the status of a pipeline that the life cycle does not let write.

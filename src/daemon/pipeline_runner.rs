@@ -38,6 +38,7 @@ use crate::daemon::{clock_skew_repair, drift_monitor, loop_detection};
 use crate::objects::announced_recordings::AnnouncedSessions;
 use crate::objects::continuous_sync::RecordingAnnouncer;
 use crate::objects::{self, OpenObjectPipeline};
+use crate::pipeline::brake_hold::HeldReplica;
 use crate::pipeline::control_socket::{self, ControlRequest, ControlSocketServer, REPAIR_STOPPED};
 use crate::pipeline::live_status::LiveStatus;
 use crate::pipeline::open_pipeline::{FollowedSource, OpenPipeline};
@@ -169,10 +170,15 @@ impl OpenedPipelineJob {
 
             match (ended, &reporter) {
                 (Err(error), Some(reporter)) if !term.is_cancelled() => {
-                    // A source may allow only one reader, and that is the new owner.
-                    let keeps_history = has_history && error.kind() != ErrorKind::Fenced;
+                    let is_fenced = error.kind() == ErrorKind::Fenced;
                     reporter.report(&name, error)?;
-                    if keeps_history {
+                    // A source may allow only one reader, and that is the new owner.
+                    if is_fenced {
+                        return Ok(());
+                    }
+                    term.run_until_cancelled(Box::pin(look_for_hold(config, &self.status)))
+                        .await;
+                    if has_history {
                         term.cancelled().await;
                     }
                     Ok(())
@@ -563,6 +569,17 @@ fn report_end(local: &StateDir, status: &LiveStatus, ended: &Result<()>) {
 
     let status = status.get();
     pipeline_gauges::status(&pipeline_gauges::PipelineGauges::new(&status.name), &status);
+}
+
+/// Keeps a hold in the verdict of a pipeline that has failed: its replica is then the copy to recover from.
+async fn look_for_hold(config: &Config, status: &LiveStatus) {
+    let name = status.get().name;
+    let Some(pipeline) = config.pipelines.iter().find(|one| one.name == name) else {
+        return;
+    };
+    let reading = async { HeldReplica::read(&OpenPipeline::open(config, pipeline)?).await };
+    let read = tokio::time::timeout(config.timing.limits.answer, reading).await;
+    status.report(|reports| reports.held_replica = read.ok().and_then(Result::ok).flatten());
 }
 
 /// Runs a pipeline. If its source is a partition of a Kafka topic, runs it only while the consumer group assigns that

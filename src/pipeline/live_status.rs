@@ -10,7 +10,8 @@ use driftless_engine::status_reason::StatusReason;
 use driftless_lifecycle::ConfiguredSite;
 use parking_lot::Mutex;
 
-use super::pipeline_status::PipelineStatus;
+use super::brake_hold::{self, HeldReplica};
+use super::pipeline_status::{PipelineState, PipelineStatus};
 
 /// The status of a pipeline, which other tasks can read. All clones share one status.
 #[derive(Clone, Debug)]
@@ -33,6 +34,8 @@ pub(crate) struct MonitorReports {
     pub lone_primary: Option<ConfiguredSite>,
     /// How the schemas of both sides differ in a way that a person must correct.
     pub schema_problem: Option<String>,
+    /// What the replica said when the pipeline last failed.
+    pub held_replica: Option<HeldReplica>,
     /// The error that has ended the attempt before this one, if this is a retry.
     retried_error: Option<String>,
 }
@@ -108,12 +111,19 @@ impl LiveStatus {
     /// Returns the status as `status` prints it.
     pub(crate) fn view(&self) -> PipelineStatus {
         let reports = self.reports();
-        PipelineStatus {
+        let mut view = PipelineStatus {
             backup: reports.backup,
             objects: reports.objects,
             lone_primary: reports.lone_primary,
             ..PipelineStatus::from(&self.get())
+        };
+        if let Some(replica) = reports.held_replica
+            && matches!(view.state, PipelineState::Stopped | PipelineState::Starting)
+        {
+            view.was_consistent = replica.was_consistent;
+            brake_hold::show(&mut view, replica.hold);
         }
+        view
     }
 
     /// Returns the engine's own status, to tell it something, or to read what only it knows.
@@ -167,6 +177,7 @@ impl LiveStatus {
 
         self.reset_to(MonitorReports {
             backup: self.reports().backup,
+            held_replica: self.reports().held_replica,
             retried_error,
             ..MonitorReports::default()
         });

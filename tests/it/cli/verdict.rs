@@ -387,12 +387,11 @@ fn a_new_pod_under_a_hold_keeps_its_pages_and_tells_the_remedy() {
     let mut running = pod.site.start("run", &[]);
     until_refused(&pod.site, &mut running);
 
-    let notice = pod.agree("unprotected", None);
-    let remedy = "driftless promote --source-lost";
-    assert!(notice["text"].to_string().contains(remedy), "{notice}");
+    let notice = pod.agree("degraded", Some("held"));
+    assert_eq!(notice["verdict"]["recovery"]["from"], "replica");
     assert_same(&before, &replica.dump(now_us()));
 
-    assert_says(&type_command(&pod.site, remedy, &[]), 0, &[]);
+    pod.follow(&notice, "Fail over", &[]);
     pod.agree("unprotected", Some("no_replica"));
     assert!(running.is_running());
 }

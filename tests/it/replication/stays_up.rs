@@ -5,6 +5,7 @@ use driftless_testkit::program::TestSite;
 use driftless_testkit::teleport::{PgDb, SqliteDb, assert_same, now_us};
 use driftless_testkit::until::PATIENCE;
 
+use crate::support::backup::until_shipped;
 use crate::support::cluster::{cluster_items, heartbeat, item};
 use crate::support::installation::{Installation, has, put, replicates};
 use crate::support::output::assert_says;
@@ -69,20 +70,27 @@ fn a_new_pod_backs_up_beside_a_replica_that_was_replaced_by_other_data() {
 
 #[test]
 fn a_new_pod_with_only_a_backup_waits_for_its_lost_source() {
-    let all = Installation::backup_only("lost-source");
-    let running = all.pod.start("run", &[]);
-    until_backed_up(&all, "/locks/first");
-    running.kill();
-    let away = all.pod.folder().join("away");
-    std::fs::rename(&all.a.folder, &away).unwrap();
+    let source = PgDb::create(postgres::primary(), "lost_source", &cluster_items());
+    let first = TestSite::new("lost-source", "");
+    let src = source.yaml_by(source.server.port);
+    let yaml = format!("name: lost\nsrc: {src}\nbackup: {}", first.backup());
+    first.configure(&yaml);
+    let running = first.start("run", &[]);
+    until_shipped(&first);
+    assert!(running.stop(PATIENCE).success());
+    let rename = |from: &str, to: &str| {
+        let sql = format!("alter database \"{from}\" rename to \"{to}\"");
+        source.server.psql("postgres", &sql);
+    };
+    rename(&source.name, "lost_source_away");
 
-    let pod = all.new_pod();
+    let pod = TestSite::new("new-pod", &yaml);
     let mut running = pod.start("run", &[]);
     until_refused(&pod, &mut running);
     assert_says(&pod.run("status", &["--check"]), 1, &["Unprotected."]);
 
-    std::fs::rename(&away, &all.a.folder).unwrap();
-    until_backed_up(&all, "/locks/late");
+    rename("lost_source_away", &source.name);
+    until_shipped(&pod);
 }
 
 #[test]
