@@ -16,6 +16,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use driftless_core::error::{Error, Result};
+use driftless_core::git_ignore;
 use driftless_core::model::{
     BrakeHold, Checkpoint, DatasetKind, StoreItemCounts, UnixMicros, versioned_document,
 };
@@ -252,7 +253,7 @@ impl StateDir {
         )))
     }
 
-    /// Creates the directory with mode 0700. If it exists, takes away the rights of other users.
+    /// Creates the directory with mode 0700. If it exists, takes away the rights of other users. Makes git ignore it.
     ///
     /// # Errors
     /// Config, with the name of the directory.
@@ -265,7 +266,24 @@ impl StateDir {
             .create(&self.0)
             .map_err(wrong)?;
         // Only the pipeline's own directory: `state_dir` itself may be shared with other users.
-        std::fs::set_permissions(&self.0, std::fs::Permissions::from_mode(0o700)).map_err(wrong)
+        std::fs::set_permissions(&self.0, std::fs::Permissions::from_mode(0o700)).map_err(wrong)?;
+
+        if !self.file(git_ignore::FILE).exists() {
+            self.ignore_other_journals();
+        }
+        git_ignore::ignore_folder(&self.0)
+            .map_err(|error| unusable("write", &self.file(git_ignore::FILE), error))
+    }
+
+    /// Makes git ignore the journals that an earlier version has left beside this directory, such as that of a pipeline
+    /// which was renamed since. They may belong to another user, so this may fail.
+    fn ignore_other_journals(&self) {
+        for other in self.0.parent().into_iter().flat_map(Self::all) {
+            let has_journal = other.journals().iter().any(|one| one.join("lock").exists());
+            if has_journal {
+                drop(git_ignore::ignore_folder(&other.0));
+            }
+        }
     }
 
     /// Checks whether [`StateDir::make`] would succeed. Creates nothing.

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use driftless_backup::BackedUpFile;
 use driftless_core::error::{Error, Result};
+use driftless_core::git_ignore;
 use driftless_teleport::init::below;
 use tempfile::NamedTempFile;
 
@@ -54,6 +55,10 @@ pub(crate) fn restore(file: &BackedUpFile, root: &Path, replaces: bool) -> Resul
     let write = || {
         let folder = path.parent().unwrap_or(root);
         make_folder(root, folder)?;
+        // At their own places the files belong to the system. Any other folder may be inside a checkout.
+        if root != Path::new("/") {
+            git_ignore::ignore_prefix(root, &below(Path::new(""), &file.path).to_string_lossy())?;
+        }
 
         if let Ok(found) = path.symlink_metadata() {
             if path.is_file() && fs::read(&path)? == file.contents {

@@ -12,6 +12,7 @@ use crate::cli::confirm::PromptAnswerSource;
 use crate::cli::message::UserMessage;
 use crate::cli::result_printer::ResultPrinter;
 use crate::commands::init;
+use crate::commands::journal_key::JournalKeyFile;
 
 const ABOUT_STREAMS: &str = "\
 driftless follows audit events through the stream of their DynamoDB table, which Teleport does not turn on. AWS bills \
@@ -31,15 +32,16 @@ pub(super) fn run(options: &InitArgs, printer: ResultPrinter) -> Result<()> {
         .backup_to
         .as_deref()
         .map(|uri| (uri, BackupKeyring::generate()));
-    let journal_key = driftless_journal::generate_key()?;
+    let key = JournalKeyFile::locate(options.output.as_deref())?;
+    let key_path = key.path();
     let request = InitRequest {
         backup: backup
             .as_ref()
             .map(|(uri, (_, recipient))| InitBackupOptions {
                 uri,
                 recipient: recipient.reveal(),
-                journal_key: journal_key.reveal(),
             }),
+        journal_key: &key_path,
         input,
         standby: options.standby.as_deref(),
         to_state: options.to_state.as_deref(),
@@ -48,7 +50,7 @@ pub(super) fn run(options: &InitArgs, printer: ResultPrinter) -> Result<()> {
         output: options.output.as_deref(),
         gate_image: options.gate_image.as_deref(),
     };
-    let written = init::init(&request, || {
+    let (written, is_new_key) = init::init(&request, &key, || {
         if options.enable_streams {
             return Ok(true);
         }
@@ -80,7 +82,7 @@ pub(super) fn run(options: &InitArgs, printer: ResultPrinter) -> Result<()> {
         None => printer.text(&written.text)?,
         Some(file) => printer.event(
             "done",
-            &json!({ "file": file, "standby": written.standby.as_ref().map(|(file, _)| file.display().to_string()), "pipelines": written.pipelines, "warnings": written.warnings }),
+            &json!({ "file": file, "standby": written.standby.as_ref().map(|(file, _)| file.display().to_string()), "journal_key": key_path.display().to_string(), "pipelines": written.pipelines, "warnings": written.warnings }),
             &format!("wrote {file} with these pipelines: {}\n", written.pipelines.join(", ")),
         )?,
     }
@@ -102,10 +104,16 @@ pub(super) fn run(options: &InitArgs, printer: ResultPrinter) -> Result<()> {
             .map_or(("Save this as clone.yaml. Then", "clone.yaml"), |file| {
                 ("Next", file)
             });
+        let key_path = key_path.display();
+        let about_key = if is_new_key {
+            format!("wrote {key_path}, the key that encrypts the journals")
+        } else {
+            format!("the journals use the existing key in {key_path}")
+        };
         // If stderr is closed, the configuration is complete anyway.
         drop(writeln!(
             std::io::stderr(),
-            "{next}:\n  driftless check -c {file}\n  driftless run -c {file}"
+            "{about_key}\n{next}:\n  driftless check -c {file}\n  driftless run -c {file}"
         ));
     }
     Ok(())

@@ -9,17 +9,22 @@ use driftless_objects::config_keys::ObjectEndpointSettings;
 use driftless_objects::object_layout::ObjectLayout;
 use driftless_teleport::init::{InitOutput, InitRequest, configuration};
 
+use crate::commands::journal_key::JournalKeyFile;
 use crate::config;
 
-/// Returns the [`configuration`] for a cluster, and saves it if the request names a file.
+/// Returns the [`configuration`] for a cluster, and saves it if the request names a file. Also returns whether its
+/// journal `key` is new.
 ///
 /// # Errors
-/// Those of [`configuration`]. Config, if the file exists.
+/// Those of [`configuration`] and of [`JournalKeyFile::create_if_missing`]. Config, if the file exists.
 pub(crate) fn init(
     request: &InitRequest<'_>,
+    key: &JournalKeyFile,
     may_enable_streams: impl FnOnce() -> Result<bool>,
-) -> Result<InitOutput> {
+) -> Result<(InitOutput, bool)> {
     let written = configuration(request, may_enable_streams)?;
+    // The check reads the key.
+    let is_new_key = key.create_if_missing()?;
     config::check_generated(
         &format!("a configuration for {}", request.input.1.display()),
         &written.text,
@@ -30,7 +35,7 @@ pub(crate) fn init(
             save(standby, text).inspect_err(|_| drop(std::fs::remove_file(file)))?;
         }
     }
-    Ok(written)
+    Ok((written, is_new_key))
 }
 
 /// Writes the variables of the Terraform module beside the new configuration `file`, if it has a replica at AWS.

@@ -11,6 +11,7 @@ pub(crate) mod gate;
 pub(crate) mod history;
 pub(crate) mod iam_policies;
 pub(crate) mod init;
+pub(crate) mod journal_key;
 pub(crate) mod pipeline_job;
 pub(crate) mod promote;
 pub(crate) mod restore_members;

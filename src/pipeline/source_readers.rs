@@ -159,6 +159,8 @@ pub(crate) fn reader(
     let (source, store) = source;
     let keys = keys(pipeline)?;
     let folder = folder(config, pipeline);
+    // With `-p`, this may be the folder of a pipeline that does not run.
+    let local = StateDir::new(&config.state_dir, &pipeline.reader);
     let lineage = pipeline.src.backend().to_string();
     let own = keys.clone();
     // LIMIT: the journal makes room by removing whole segments, so a small journal or disk needs small ones.
@@ -188,6 +190,7 @@ pub(crate) fn reader(
         ack,
         memory,
         disk: Box::new(move || {
+            local.make()?;
             LocalJournalDisk::own(&folder).map(|folder| Arc::new(folder) as Arc<dyn JournalDisk>)
         }),
         options: Box::new(move || JournalOptions {

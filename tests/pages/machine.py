@@ -50,7 +50,7 @@ def isolate():
         real = Path("/run", folder.name)
         mount("--mkdir", "--rbind", folder, real)
         mount("-t", "tmpfs", "-o", "mode=755", "none", folder)
-        for name in set(os.listdir(real)) - {"driftless", "teleport", "passwd", "group", "hosts"}:
+        for name in set(os.listdir(real)) - {"driftless", "driftless-keys", "teleport", "passwd", "group", "hosts"}:
             (folder / name).symlink_to(real / name)
     # Without root, the namespace has only one user.
     user = 0 if Path("/proc/self/uid_map").read_text().split()[2] == "1" else 999

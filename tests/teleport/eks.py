@@ -115,7 +115,7 @@ class Eks(Kubernetes):
             role = self.get("serviceaccount", name)["metadata"]["annotations"]["eks.amazonaws.com/role-arn"]
             self.assertEqual(role, f"arn:aws:iam::123456789012:role/standby-{name}")
         config = base64.b64decode(self.get("secret/driftless")["data"]["clone.yaml"]).decode()
-        self.assertTrue((self.folder / "journal.key").read_text().strip() in config, "the upgrade has lost the key")
+        self.assertTrue((self.folder / ".local/share/driftless/keys/journal.key").read_text().strip() in config, "the upgrade has lost the key")
         home.process.end()
         first.client("dynamodb").delete_table(TableName="teleport")
         self.assertFalse(self.container(self.pod("driftless-test"), "check").succeeds(), "`helm test` passes without a source")

@@ -55,7 +55,7 @@ class Sidecar(Sandbox):
                 case ["kubectl", "create", "secret", _, _, *files]:
                     secret.mkdir(parents=True)
                     for file in files:
-                        shutil.copy(self.folder / file.removeprefix("--from-file="), secret)
+                        shutil.copy(self.folder / file.removeprefix("--from-file=").removeprefix("$HOME/"), secret)
                 case ["kubectl", "patch", *_]:
                     (secret / "identity.txt").unlink()
                 case ["kubectl", "exec", _, "-c", name, "--", *command]:

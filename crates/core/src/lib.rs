@@ -25,6 +25,7 @@ pub mod encryption_key;
 pub mod endpoint;
 pub mod error;
 pub mod failpoint;
+pub mod git_ignore;
 pub mod lane_ownership;
 pub mod live_cluster_guard;
 pub mod model;

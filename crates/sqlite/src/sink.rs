@@ -266,19 +266,23 @@ fn claim_lane(options: &SqliteOptions, claim: &LaneClaim) -> Result<(LaneRecord,
 }
 
 /// Creates the directory and the file if they are missing, with Teleport's modes. Syncs the directories, so that both
-/// survive a power cut.
+/// survive a power cut. Makes git ignore the file, because it holds private keys.
 fn make_file(options: &SqliteOptions) -> Result<()> {
     let failed = |path: &Path, why: io::Error| {
         Error::refused(format!("cannot create {}", path.display())).because(why)
     };
     let file = options.file();
+    let ignore = || driftless_core::git_ignore::ignore_prefix(&options.path, "sqlite.db");
     if file.exists() {
+        // The folder may be a cluster's own, and a recovery must not fail because of this.
+        drop(ignore());
         return Ok(());
     }
     DirBuilder::new()
         .recursive(true)
         .mode(0o700)
         .create(&options.path)
+        .and_then(|()| ignore())
         .map_err(|error| failed(&options.path, error))?;
     match OpenOptions::new()
         .write(true)

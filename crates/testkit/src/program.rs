@@ -170,6 +170,8 @@ impl TestSite {
             driftless_core::timing_settings::VARIABLE,
             &*self.timing.lock().unwrap(),
         );
+        // `init` writes a key there, and must not use the real home folder.
+        command.env("XDG_DATA_HOME", self.folder.path().join("data-home"));
         command.stdin(Stdio::null()).current_dir(self.folder.path());
         command
     }

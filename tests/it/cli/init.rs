@@ -19,6 +19,7 @@ fn init(folder: &Path, cluster: &str, options: &str) -> CommandOutput {
         .args(["init", "-vv"])
         .args(options.split(' '))
         .current_dir(folder)
+        .env("XDG_DATA_HOME", folder.join("data-home"))
         .stdin(Stdio::null());
     let output = output.output().unwrap();
     let [stdout, stderr] =
@@ -275,6 +276,7 @@ fn the_standby_gets_the_clusters_own_file_with_other_addresses() {
     ];
     let moved = [
         "region: us-west-2",
+        "auto_scaling: false",
         "audit_sessions_uri: s3://tapes-us-west-2/a",
     ];
     let (config, changed) = standby(

@@ -5,6 +5,7 @@ mod bad_input;
 mod browser;
 mod config;
 mod examples;
+mod git_checkout;
 mod init;
 mod packaging;
 mod pipeline_states;

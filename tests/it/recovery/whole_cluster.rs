@@ -98,7 +98,8 @@ fn helm_values_become_three_pipelines_that_fail_over_together() {
     ])
     .arg(values)
     .arg("-o")
-    .arg(site.config());
+    .arg(site.config())
+    .env("XDG_DATA_HOME", site.folder());
     assert!(init.output().unwrap().status.success());
     assert_eq!(site.done("check", &[])["errors"], 0);
     let running = site.start("run", &[]);

@@ -13,8 +13,6 @@ pub struct InitBackupOptions<'a> {
     pub uri: &'a str,
     /// The age recipient.
     pub recipient: &'a str,
-    /// The key that encrypts the journals.
-    pub journal_key: &'a str,
 }
 
 /// The keys whose paths Teleport writes or runs.

@@ -13,7 +13,7 @@ use driftless_core::yaml::yaml_writer::{is_unprintable, line};
 use crate::init::config_plan::{BackupOnlyPipeline, ConfigPlan, PlannedPipeline};
 use crate::init::ordered_yaml_map::OrderedYamlMap;
 use crate::init::store_description::{ClusterDataKind, NEW_TABLE, RETENTION, StoreDescription};
-use crate::init::{InitBackupOptions, InitOutput, InitRequest};
+use crate::init::{InitBackupOptions, InitOutput, InitRequest, SERVICE_STATE_DIR, is_for_service};
 
 /// The keys that driftless needs to reach a store, for each type. All other keys matter only to Teleport.
 const DYNAMODB: &[&str] = &[
@@ -83,20 +83,20 @@ pub(super) fn write(
             .iter()
             .map(|warning| format!("#\n{}", comment("", warning))),
     );
-    // The packaged service has its configuration in /etc, and may write only to /var/lib/driftless.
-    let is_service = request.output.is_some_and(|file| file.starts_with("/etc"));
-    text += "\n# Journals and local state. A path is relative to this file. Under systemd, use /var/lib/driftless.\n";
-    text += if is_service {
-        "state_dir: /var/lib/driftless\n"
+    let state_dir = if is_for_service(request.output) {
+        SERVICE_STATE_DIR
     } else {
-        "state_dir: driftless-state\n"
+        "driftless-state"
     };
-    if let Some(backup) = &request.backup {
-        text += &format!(
-            "# Encrypts the journals. A restore from the backup does without it.\njournal:\n  key: \"{}\"\n",
-            backup.journal_key
-        );
-    }
+    let key = YamlValue::Text(format!("${{file:{}}}", request.journal_key.display()));
+    text += &format!(
+        "\n# Journals and local state. A path is relative to this file. Under systemd, use {SERVICE_STATE_DIR}.\n\
+         state_dir: {state_dir}\n\
+         # This key encrypts the journals. Each machine that reads this file needs a copy; systemd's service cannot see\n\
+         # home folders. `restore --from` works without it.\n\
+         journal:\n  {}",
+        line("key", &key)
+    );
     text += "\npipelines:";
     let backup = request
         .backup
@@ -200,7 +200,7 @@ fn section(name: &str, keys: &OrderedYamlMap) -> String {
 }
 
 fn backup(
-    InitBackupOptions { uri, recipient, .. }: &InitBackupOptions<'_>,
+    InitBackupOptions { uri, recipient }: &InitBackupOptions<'_>,
     files: &[PathBuf],
 ) -> String {
     let keys = OrderedYamlMap::default()

@@ -60,6 +60,16 @@ pub struct InitRequest<'a> {
     pub gate_image: Option<&'a str>,
     /// Where to back up the cluster.
     pub backup: Option<InitBackupOptions<'a>>,
+    /// The file with the key that encrypts the journals.
+    pub journal_key: &'a Path,
+}
+
+/// The only folder to which the packaged service may write.
+pub const SERVICE_STATE_DIR: &str = "/var/lib/driftless";
+
+/// Whether a configuration that is written to `output` is for the packaged service, which has its own in /etc.
+pub fn is_for_service(output: Option<&Path>) -> bool {
+    output.is_some_and(|file| file.starts_with("/etc"))
 }
 
 /// The result of `init`.

@@ -37,6 +37,7 @@ fn try_init(cluster: &str, to: &str, options: &[(&str, &str)]) -> Result<InitOut
     let to_audit: Vec<String> = values("audit").map(str::to_owned).collect();
     let request = InitRequest {
         backup: None,
+        journal_key: Path::new("/keys/journal.key"),
         input: (ClusterFileFormat::HelmValues, Path::new("in\nput")),
         standby: None,
         to_state: values("state").next(),
