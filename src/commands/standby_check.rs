@@ -159,6 +159,14 @@ fn storage(
         .filter_map(|one| of(one).audit_uri())
         .collect();
     events.dedup();
+    // The replica's audit table may be billed on demand, and then auto scaling keeps Teleport from starting.
+    if side == PipelineSide::Sink
+        && !state.is_reversed()
+        && settings.has_auto_scaling()
+        && events.iter().any(|uri| uri.starts_with("dynamodb://"))
+    {
+        keys.push(("auto_scaling", false.into()));
+    }
     keys.extend((!events.is_empty()).then(|| ("audit_events_uri", events.into())));
     let recordings = config
         .object_pipelines

@@ -3,6 +3,7 @@
 import unittest
 
 import sandbox
+from auto_scaling import AutoScaling
 from backup import Backup
 from chart import Chart
 from eks import Eks
@@ -19,7 +20,7 @@ from two_servers import ThreeReaders, TwoServers
 from undo import Undo
 
 PROOFS = (Sqlite, DynamoDb, Rotation, Brake, Backup, Undo, Kafka, TestCluster, Chart, Eks, TwoServers, ThreeReaders,
-          FromFirestore, ToFirestore, ToEtcd, Standalone, TwoPods, OldProxy, PostgreSql, Pairs, Sidecar)
+          FromFirestore, ToFirestore, ToEtcd, Standalone, TwoPods, OldProxy, PostgreSql, Pairs, Sidecar, AutoScaling)
 
 sandbox.isolate()
 unittest.main(defaultTest=[proof.__name__ for proof in PROOFS], verbosity=2)

@@ -12,12 +12,9 @@ import boto3
 from sandbox import REGIONS, TARGET, fixture, free_port, given
 
 ACCESS_KEY, SECRET = "test", "planted-aws-secret"
-FIXED_ANSWERS = {
-    "application-autoscaling": "{}",
-    # For the S3 server, the owner of a bucket is an access key.
-    "sts": f"<GetCallerIdentityResponse><GetCallerIdentityResult><Account>{ACCESS_KEY}</Account>"
-           "</GetCallerIdentityResult></GetCallerIdentityResponse>",
-}
+# For the S3 server, the owner of a bucket is an access key.
+CALLER = (f"<GetCallerIdentityResponse><GetCallerIdentityResult><Account>{ACCESS_KEY}</Account>"
+          "</GetCallerIdentityResult></GetCallerIdentityResponse>")
 
 
 def irsa(name):
@@ -32,7 +29,7 @@ MODULE_OUTPUTS = {
 
 
 class Region:
-    """The DynamoDB simulator, an S3 server, and a record of the calls to Application Auto Scaling."""
+    """The DynamoDB simulator, an S3 server, and a record of the accepted calls to Application Auto Scaling."""
 
     def __init__(self, sandbox, name):
         self.name = name
@@ -74,13 +71,27 @@ class Region:
                 writer.write(data)
                 await writer.drain()
 
+    def scale(self, call):
+        """Returns the status and the body of the answer to a call of Application Auto Scaling. Records it unless it is refused."""
+        def refusal(message):
+            return "400 Bad Request", json.dumps({"__type": "ValidationException", "Message": message})
+
+        dynamodb = self.client("dynamodb")
+        try:
+            table = dynamodb.describe_table(TableName=call["ResourceId"].split("/")[1])["Table"]
+        except dynamodb.exceptions.ResourceNotFoundException:
+            return refusal(f"DynamoDB table does not exist: {call['ResourceId']}")
+        if table.get("BillingModeSummary", {}).get("BillingMode") == "PAY_PER_REQUEST":
+            return refusal("Validation failed for scalable target. Reason: PAY_PER_REQUEST table mode is not scalable.")
+        self.scaling.append(call)
+        return "200 OK", "{}"
+
     async def answer(self, service, reader, writer):
-        if body := FIXED_ANSWERS.get(service):
+        if service in ("sts", "application-autoscaling"):
             length = re.search(rb"(?i)content-length: (\d+)", await reader.readuntil(b"\r\n\r\n"))[1]
             request = await reader.readexactly(int(length))
-            if service == "application-autoscaling":
-                self.scaling.append(json.loads(request))
-            writer.write(f"HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: {len(body)}\r\n\r\n{body}".encode())
+            status, body = ("200 OK", CALLER) if service == "sts" else await asyncio.to_thread(self.scale, json.loads(request))
+            writer.write(f"HTTP/1.1 {status}\r\nConnection: close\r\nContent-Length: {len(body)}\r\n\r\n{body}".encode())
         else:
             answers, requests = await asyncio.open_connection("127.0.0.1", self.ports[service])
             await asyncio.gather(self.relay(reader, requests), self.relay(answers, writer))

@@ -1,6 +1,7 @@
 """The standby's Helm values from `init`, with Teleport's own chart and a real kube-apiserver."""
 
 import json
+import re
 
 from kubernetes import Kubernetes
 from sandbox import CLUSTER, REGIONS, driftless, figure, given
@@ -50,7 +51,10 @@ class Chart(Kubernetes):
         standby = self.apply("clone-standby.yaml")
 
         before, after = (objects["ConfigMap", "teleport-auth"]["data"]["teleport.yaml"] for objects in (first, standby))
-        self.assertEqual(after, before.replace(*REGIONS).replace("s3://sessions", f"s3://sessions-{REGIONS[1]}"))
+        moved = before.replace(*REGIONS).replace("s3://sessions", f"s3://sessions-{REGIONS[1]}")
+        scaling = r"(?m)^ *(auto_scaling|billing_mode|(read|write)_(min_capacity|max_capacity|target_value)):.*\n"
+        self.assertEqual(re.sub(scaling, "", after), re.sub(scaling, "", moved))
+        self.assertNotIn("auto_scaling: true", after)
 
         spec = standby["Deployment", "teleport-auth"]["spec"]["template"]["spec"]
         [gate] = [container for container in spec["initContainers"] if container["image"] == IMAGE]

@@ -42,7 +42,7 @@ log.dirs=kafka
 """
 
 # Findings of `check` that are true here: a new table has its minimum capacity, the capture runs elsewhere,
-# and `init` makes no keys.
+# and its topic has no key.
 EXPECTED = r"note |info |warning .* write units|warning capture: another process runs|warning .* is not encrypted"
 
 # The pipe stands in for `ssh home systemctl start teleport`.
@@ -419,7 +419,8 @@ class DynamoDb(Failover):
         self.first.lost = False
 
     def assert_tables_as_before(self, region):
-        self.assertCountEqual(region.scaling, self.scaling)
+        # The standby's tables are billed on demand.
+        self.assertCountEqual(region.scaling, self.scaling if region is self.first else [])
         dynamodb = region.client("dynamodb")
         for table in ("teleport", "events"):
             backups = dynamodb.describe_continuous_backups(TableName=table)["ContinuousBackupsDescription"]

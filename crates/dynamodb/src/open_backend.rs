@@ -158,9 +158,11 @@ impl BackendInspector for DynamoInspector {
     fn server_findings<'a>(&'a self, storage: &'a Value) -> BoxedFuture<'a, Vec<CheckFinding>> {
         Box::pin(async {
             let found = describe_table::describe(&self.access, self.access.table()).await?;
-            Ok(Vec::from_iter(found.and_then(|table| {
-                preflight_checks::server_capacity(self.access.options(), &table, storage)
-            })))
+            let options = self.access.options();
+            let scaling = preflight_checks::refused_scaling(options, found.as_ref(), storage);
+            let capacity =
+                found.and_then(|table| preflight_checks::server_capacity(options, &table, storage));
+            Ok(scaling.into_iter().chain(capacity).collect())
         })
     }
 

@@ -289,6 +289,29 @@ async fn check_checkpoint_table(access: &DynamoTableClient) -> Option<CheckFindi
     }
 }
 
+/// Returns an error if auth servers with the keys in `storage` would ask AWS to scale an on-demand audit table. They
+/// skip that request only for the table of their state. `table` is `None` until driftless has created it.
+pub(crate) fn refused_scaling(
+    options: &DynamoOptions,
+    table: Option<&DynamoTableDescription>,
+    storage: &serde_json::Value,
+) -> Option<CheckFinding> {
+    let is_on_demand = match table {
+        Some(table) => table.shape.units.is_none(),
+        None => options.capacity.provisioned == Some(false),
+    };
+    (options.is_audit && is_on_demand && storage["auto_scaling"] == true).then(|| {
+        CheckFinding::error(
+            format!(
+                "the standby has `auto_scaling`, and AWS refuses to scale the on-demand audit table {}, so Teleport \
+                 does not start",
+                options.table
+            ),
+            "set `auto_scaling: false` in its `storage`, or `aws.dynamoAutoScaling: false` in its Helm values",
+        )
+    })
+}
+
 /// Warns of a provisioned table that is too small for all agents at once. `storage` has the auth servers' keys.
 pub(crate) fn server_capacity(
     options: &DynamoOptions,

@@ -108,6 +108,14 @@ impl ClusterStores {
         self.audit.iter().any(is_external) && uri.is_none_or(str::is_empty)
     }
 
+    /// Whether its auth servers ask AWS to scale their DynamoDB tables.
+    pub(crate) fn has_auto_scaling(&self) -> bool {
+        match &self.config["teleport"]["storage"]["auto_scaling"] {
+            serde_json::Value::String(word) => YES.contains(&word.to_lowercase().as_str()),
+            value => *value == true,
+        }
+    }
+
     /// Returns the folder of the state, if the pods of a chart have no volume there.
     pub(crate) fn unmounted_state(&self) -> Option<String> {
         let (Some(chart), StoreDescription::Sqlite(keys)) = (&self.chart, &self.state) else {

@@ -111,6 +111,13 @@ impl BackedUpTeleportConfig {
             set("audit_events_uri", Value::Null)?;
         }
 
+        // The restored table is billed on demand. AWS refuses to scale it, and an auth server then does not start.
+        let is_table =
+            |uri: &String| StoreUri::parse(uri).is_ok_and(|uri| uri.scheme == "dynamodb");
+        if cluster.has_auto_scaling() && to.audit.iter().any(is_table) {
+            set("auto_scaling", json!(false))?;
+        }
+
         // Teleport refuses an external audit log without this key.
         let is_unset = cluster.config["teleport"]["storage"]["audit_sessions_uri"].is_null();
         let local = (!to.audit.is_empty()).then(|| self.local_recordings(to.root));
@@ -175,5 +182,35 @@ fn moved(value: &Value, to: &RestoredStores<'_>) -> Value {
             setting.into()
         }
         other => other.clone(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_cluster_whose_audit_events_are_restored_into_dynamodb_gets_no_auto_scaling() {
+        let text = "teleport:\n  storage:\n    type: dynamodb\n    table_name: state\n    auto_scaling: true\n    \
+                    audit_events_uri: dynamodb://events\n    audit_sessions_uri: s3://tapes\n";
+        let fitted = |state, audit: &str| {
+            let stores = RestoredStores {
+                root: Path::new("/"),
+                files: BTreeSet::new(),
+                state,
+                audit: &[audit.to_owned()],
+                recordings: None,
+                is_rest_local: false,
+            };
+            let config = BackedUpTeleportConfig::parse(text.as_bytes()).unwrap();
+            config.fitted(&stores).unwrap()
+        };
+
+        let table = "dynamodb://new?region=us-west-2";
+        for state in [table, "postgresql://db/state"] {
+            let text = fitted(state, "dynamodb://new-events?region=us-west-2");
+            assert!(text.contains("auto_scaling: false"), "{text}");
+        }
+        assert!(fitted(table, "postgresql://db/audit").contains("auto_scaling: true"));
     }
 }

@@ -72,6 +72,7 @@ pub(super) fn write(
     draft.data_dir()?;
     draft.state()?;
     draft.audit()?;
+    draft.auto_scaling()?;
     draft.recordings()?;
     draft.region()?;
     draft.required_keys()?;
@@ -322,6 +323,29 @@ impl<'a> StandbyConfigDraft<'a> {
             [one] if known.is_string() => self.set_storage("audit_events_uri", one.as_str()),
             _ => self.set_storage("audit_events_uri", uris),
         }
+    }
+
+    /// Turns auto scaling off if the audit events go to DynamoDB. Their table is billed on demand, AWS refuses to scale
+    /// such a table, and an auth server then does not start.
+    fn auto_scaling(&mut self) -> Result<()> {
+        let has_audit_table = self.plan.pipelines.iter().any(|pipeline| {
+            pipeline.part == ClusterDataKind::Audit
+                && matches!(pipeline.dst, StoreDescription::DynamoDb(_))
+        });
+        if !has_audit_table || !self.cluster.has_auto_scaling() {
+            return Ok(());
+        }
+
+        if self.cluster.chart.is_some() {
+            self.set_value(&["aws", "dynamoAutoScaling"], &false.into(), false)?;
+        }
+        if self.read()?.has_auto_scaling() {
+            self.set_storage("auto_scaling", false)?;
+        }
+        self.notes.push(
+            "auto scaling is turned off, because the replica's tables are billed on demand".into(),
+        );
+        Ok(())
     }
 
     fn recordings(&mut self) -> Result<()> {

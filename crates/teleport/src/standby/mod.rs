@@ -84,11 +84,13 @@ impl StandbyCluster {
             }
         });
         match stores.find(|store| store.name().eq_ignore_ascii_case(backend)) {
-            Some(
-                StoreDescription::DynamoDb(keys)
-                | StoreDescription::Etcd(keys)
-                | StoreDescription::Postgres(keys),
-            ) => keys.json(),
+            Some(StoreDescription::DynamoDb(keys)) => {
+                let mut keys = keys.json();
+                let is_scaled = self.cluster.iter().any(|one| one.has_auto_scaling());
+                keys["auto_scaling"] = is_scaled.into();
+                keys
+            }
+            Some(StoreDescription::Etcd(keys) | StoreDescription::Postgres(keys)) => keys.json(),
             _ => Value::Null,
         }
     }

@@ -80,15 +80,13 @@ impl StandbyReadinessReview<'_> {
             .iter()
             .chain([&file.state])
             .any(|store| matches!(store, StoreDescription::DynamoDb(_)));
-        let lost = ["auto_scaling", "continuous_backups"]
-            .into_iter()
-            .filter(|key| has_table && now[key] == true && next[key] != true);
-        all.extend(lost.map(|key| {
-            CheckFinding::warning(
+        let key = "continuous_backups";
+        if has_table && now[key] == true && next[key] != true {
+            all.push(CheckFinding::warning(
                 format!("the cluster has `{key}`, and the standby has not"),
                 "set it in its `storage`",
-            )
-        }));
+            ));
+        }
         all
     }
 
@@ -158,6 +156,11 @@ impl ClusterSettings {
     /// Returns how long the cluster keeps audit events in a table, if it has recorded that.
     pub fn retention(&self) -> Option<EventRetention> {
         retention(&ClusterStores::with_storage(&self.get(AUDIT)["spec"]).ok()?)
+    }
+
+    /// Whether the auth server that started last has asked AWS to scale its tables.
+    pub fn has_auto_scaling(&self) -> bool {
+        self.get(AUDIT)["spec"]["auto_scaling"] == true
     }
 }
 
