@@ -42,7 +42,9 @@ pub use driftless_teleport::rewind_review::{
 pub use tokio_util::sync::CancellationToken;
 
 pub use self::backup::OnDemandBackup;
+pub use self::backup::replaced_keys::SavedCopyKey;
 pub use self::commands::failback::FailbackReport;
+pub use self::commands::failback::old_side::{SavedCopy, SavedOldSide};
 pub use self::commands::failover::PreparedFailover;
 pub use self::commands::gate::StartupGateDecision;
 pub use self::commands::pipeline_job::{PipelineJob, VerifyOptions};

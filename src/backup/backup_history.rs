@@ -5,6 +5,7 @@ use std::sync::Arc;
 use driftless_backup::{
     BackupOriginPipeline, DownloadedJournal, RestoreWindow, RestoreWindowTolerance,
 };
+use driftless_core::convert::column_reader::ColumnReader;
 use driftless_core::endpoint::{
     BackendRegistration, EndpointSettings, OpenedSink, OpenedSource, PipelineOptions,
 };
@@ -144,6 +145,10 @@ impl EndpointSettings for BackedUpSource {
 
     fn is_audit(&self) -> bool {
         self.dataset == DatasetKind::Audit
+    }
+
+    fn columns(&self) -> Option<Arc<dyn ColumnReader>> {
+        crate::registry::columns(self.registration)
     }
 
     fn equals(&self, _: &dyn EndpointSettings) -> bool {

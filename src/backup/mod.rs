@@ -8,6 +8,7 @@ pub(crate) mod continuous_backup;
 mod damage_decision;
 pub(crate) mod damage_scanner;
 pub(crate) mod extra_file_backup;
+pub(crate) mod replaced_keys;
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
@@ -515,11 +516,36 @@ pub(crate) async fn save_replaced(
     backup: &BackupConfig,
     local: &Path,
 ) -> Result<String> {
+    let source = config.open_source(site)?;
+    let rows = ReplacedRows {
+        site,
+        place: &source.place,
+        store: &*source.store,
+    };
+    save_replaced_rows(config, rows, Some(backup), &backup.keys, local).await
+}
+
+/// Rows that a command is about to replace.
+pub(crate) struct ReplacedRows<'a> {
+    /// A pipeline whose source has them.
+    pub site: &'a AnyPipeline,
+    /// The address of that source.
+    pub place: &'a str,
+    pub store: &'a dyn driftless_core::row_store::RowStore,
+}
+
+/// Like [`save_replaced`], but also without a `backup`. The folder `local` gets them encrypted with `keys`.
+pub(crate) async fn save_replaced_rows(
+    config: &Config,
+    ReplacedRows { site, place, store }: ReplacedRows<'_>,
+    backup: Option<&BackupConfig>,
+    keys: &driftless_backup::BackupKeyring,
+    local: &Path,
+) -> Result<String> {
     let name = format!(
         "replaced-{}",
         Timestamp::now().strftime("%Y%m%dT%H%M%S%.3fZ")
     );
-    let source = config.open_source(site)?;
     let save = async |parent: &BackupConfig| {
         let own = BackupConfig {
             location: parent.location.child(&name, ObjectLayout::Backup),
@@ -530,23 +556,28 @@ pub(crate) async fn save_replaced(
             tokio::time::timeout(config.timing.limits.answer, own.open()?.store.exists()).await;
         answer.map_err(|_| Error::transient("the bucket does not answer"))??;
 
-        let mut uploader = uploader(site, &own, vec![source.place.clone()], None)?;
-        Box::pin(uploader.back_up(&*source.store, &[], |_, _| {}))
+        let mut uploader = uploader(site, &own, vec![place.to_owned()], None)?;
+        Box::pin(uploader.back_up(store, &[], |_, _| {}))
             .await
             .map(|_| own.location.uri)
     };
 
-    match save(backup).await {
-        Err(error) => tracing::warn!(%error, "saving the replaced items on this machine instead"),
-        saved => return saved,
+    if let Some(backup) = backup {
+        match save(backup).await {
+            Err(error) => {
+                tracing::warn!(%error, "saving the replaced items on this machine instead")
+            }
+            saved => return saved,
+        }
     }
     let folder = std::path::absolute(local)
-        .map_err(|error| Error::config("cannot find the current folder").because(error))?;
-    save(&BackupConfig::new(
-        &format!("file://{}/", folder.display()),
-        backup.keys.clone(),
-    )?)
-    .await
+        .ok()
+        .and_then(|folder| reqwest::Url::from_directory_path(folder).ok())
+        .ok_or_else(|| Error::config("cannot find the current folder"))?;
+    // Part of a copy is of no use, and may have filled the disk.
+    save(&BackupConfig::new(folder.as_str(), keys.clone())?)
+        .await
+        .inspect_err(|_| drop(std::fs::remove_dir_all(local.join(&name))))
 }
 
 /// Lets the history of a pipeline without a replica begin anew, with the state that a restore has given its source.

@@ -17,7 +17,7 @@ use crate::pipeline::command_reports::{LISTED_NAMES, some_of};
 use crate::verdict::span;
 use crate::{
     FailbackReport, OperatorStep, OverwrittenItems, PromotionReceipt, ReplicaObjectCounts,
-    RunningClusterEvidence, SourceHealth,
+    RunningClusterEvidence, SavedCopy, SavedCopyKey, SavedOldSide, SourceHealth,
 };
 
 /// Says what a promotion did, or would do.
@@ -322,6 +322,7 @@ pub(super) fn failed_back(done: &FailbackReport) -> UserMessage {
         from,
         to,
         lost,
+        old_side,
         ..
     } = done;
     let mut message = UserMessage::of(format!("{pipeline}: {to} is now the replica of {from}"));
@@ -331,13 +332,77 @@ pub(super) fn failed_back(done: &FailbackReport) -> UserMessage {
             "another machine has copied too; `driftless failback` there lists what it has replaced";
         message.alert(TerminalColour::Yellow, "NOT ALL LISTED", why);
     }
-    message.append(lost_items(lost));
-    message.remedies(&get_back(lost));
+    match &old_side.saved {
+        Some(_) => message.append(lost_resources(lost)),
+        None => message.append(lost_items(lost)),
+    }
+    message.append(old_side_fields(old_side));
+
+    let mut remedies = get_back(lost);
+    remedies.extend(old_side.saved.iter().map(read_saved_copy));
+    message.remedies(&remedies);
     message
 }
 
-/// Returns the fields with what only an overwritten backend had.
-fn lost_items(lost: &OverwrittenItems) -> UserMessage {
+/// Returns the fields with what a failback has found before its first write.
+fn old_side_fields(old_side: &SavedOldSide) -> UserMessage {
+    const UNKNOWN: &str = "created since the promotion, or deleted on the old side";
+
+    let mut message = UserMessage::default();
+    if !old_side.replaced_secrets.is_empty() {
+        let names = some_of(&old_side.replaced_secrets);
+        message.field("also replaced", format!("{names}; they may hold secrets"));
+    }
+    if !old_side.revived.is_empty() {
+        let names = some_of(&old_side.revived);
+        let value =
+            format!("{names}; deleted on the old side, but the live cluster still has them");
+        message.alert(TerminalColour::Red, "REVIVED", value);
+    }
+    if !old_side.only_live.is_empty() {
+        let names = some_of(&old_side.only_live);
+        message.field("only live", format!("{names}; {UNKNOWN}"));
+    }
+    if let Some(file) = &old_side.only_live_file {
+        let rows = counted(old_side.only_live_rows.values().sum(), "row");
+        let value = format!("{rows}, listed in {}; {UNKNOWN}", file.display());
+        message.field("only live", value);
+    }
+    if let Some(SavedCopy { key, is_whole, .. }) = &old_side.saved {
+        let what = if *is_whole {
+            "the whole old side"
+        } else {
+            "the rows that were replaced or removed"
+        };
+        let how = match key {
+            SavedCopyKey::BackupIdentity => "for the backup's identity",
+            SavedCopyKey::JournalKey => "with the journal key",
+            SavedCopyKey::IdentityFile(_) => {
+                "for a new identity that lies beside the copy; move that file to a safer place"
+            }
+        };
+        message.field("saved", format!("{what}, encrypted {how}"));
+    }
+    message
+}
+
+fn read_saved_copy(SavedCopy { uri, key, .. }: &SavedCopy) -> RemedyCommand {
+    let identity = match key {
+        SavedCopyKey::BackupIdentity => "FILE".to_owned(),
+        SavedCopyKey::JournalKey => "JOURNAL_KEY_FILE".to_owned(),
+        SavedCopyKey::IdentityFile(file) => shell_word(&file.display().to_string()),
+    };
+    RemedyCommand::new(
+        "Read a saved resource, such as user/alice, or a table or key",
+        format!(
+            "driftless show WHAT --with-secrets --from {} --identity {identity}",
+            shell_word(uri)
+        ),
+    )
+}
+
+/// Returns the fields with the resources without secrets that only an overwritten backend had.
+fn lost_resources(lost: &OverwrittenItems) -> UserMessage {
     let mut message = UserMessage::default();
     // However many there are.
     for (name, resource) in lost.only_old.iter().zip(&lost.resources) {
@@ -360,6 +425,12 @@ fn lost_items(lost: &OverwrittenItems) -> UserMessage {
         let value = format!("{names}; the old versions are in replaced.jsonl");
         message.field("differed", value);
     }
+    message
+}
+
+/// Returns the fields with all that only an overwritten backend had.
+fn lost_items(lost: &OverwrittenItems) -> UserMessage {
+    let mut message = lost_resources(lost);
     if !lost.unsaved.is_empty() {
         let counts = by_class(&lost.unsaved);
         let value = match &lost.backup {

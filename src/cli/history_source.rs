@@ -11,7 +11,7 @@ use driftless_teleport::change_freeze::shell_word;
 use jiff::Timestamp;
 use tempfile::TempDir;
 
-use crate::backup::{backup_history, configured};
+use crate::backup::{backup_history, configured, replaced_keys};
 use crate::cli::args::{ConfigArgs, HistorySourceArgs, TimelineArg};
 use crate::cli::message;
 use crate::config::{self, AnyPipeline, BackupConfig, Config, PipelineConfig};
@@ -35,8 +35,10 @@ pub(super) fn identity(file: Option<&Path>) -> Result<Option<BackupKeyring>> {
     let Some(file) = file else { return Ok(None) };
     // The user may have given the key itself, so the error does not repeat the argument.
     let failed = |why: &str| Error::config(format!("cannot read the file of `--identity`: {why}"));
+    let text = read_text(file).map_err(|why| failed(&why.to_string()))?;
+    // A journal key reads what a failback has saved with it.
     let keys =
-        BackupKeyring::of_identities(&read_text(file).map_err(|why| failed(&why.to_string()))?);
+        BackupKeyring::of_identities(&text).or_else(|| replaced_keys::derive_from(&text).ok());
     keys.map(Some)
         .ok_or_else(|| failed("it has no line with a valid key, AGE-SECRET-KEY-1…"))
 }

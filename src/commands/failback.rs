@@ -1,11 +1,15 @@
 //! `failback`: makes the old backends the replica of the promoted ones. The next `promote` then goes back.
 //!
 //! 1. Ask both sides, and make every check that the pipelines would make.
-//! 2. Fetch the audit events and the objects that only the old side has.
+//! 2. Save the old side, encrypted. Fetch the audit events and the objects that only it has.
 //! 3. Record that the old side is the replica, and start the pipelines in the new direction.
 //! 4. Wait until the replica is complete, and list what only the old side had.
 //!
 //! Invariant: every step may be repeated, and a second call does not turn the pipelines again.
+
+mod differing_rows;
+mod item_differences;
+pub(crate) mod old_side;
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -30,6 +34,7 @@ use jiff::Timestamp;
 use serde::Serialize;
 use tokio_util::sync::CancellationToken;
 
+use self::old_side::SavedOldSide;
 use crate::backup;
 use crate::commands::promote::mark_primary::drop_slot;
 use crate::config::{Config, PipelineConfig, SnapshotConfig};
@@ -66,6 +71,9 @@ pub struct FailbackReport {
     /// What the replica had, and the live backend has not.
     #[serde(flatten)]
     pub lost: OverwrittenItems,
+    /// Where that is saved, and what the replica lacked.
+    #[serde(flatten)]
+    pub old_side: SavedOldSide,
 }
 
 /// Turns each promoted pipeline of `config`, and completes its new replica.
@@ -117,6 +125,9 @@ pub(crate) async fn failback(config: &Config) -> Result<Vec<FailbackReport>> {
     }
 
     let _lock = CommandLock::take(&after).await?;
+    for turn in &turns {
+        Box::pin(turn.save_old_side(written, &routes)).await?;
+    }
     if after
         .pipelines
         .iter()
@@ -271,6 +282,23 @@ impl ClusterFailback {
         // Other keys show a rotation, or damage to the old side.
         found.retain(|damage| matches!(damage, DetectedDamage::Deletions { .. }));
         Ok(BrakeHold::naming(found, Timestamp::now()))
+    }
+
+    /// Saves what the copy will replace, unless an earlier command has begun that copy.
+    async fn save_old_side(&self, written: &Config, routes: &[OpenPipeline]) -> Result<()> {
+        let slices: Vec<_> = routes
+            .iter()
+            .filter(|route| self.enrolls(&route.pipeline) && route.pipeline.leader.is_none())
+            .collect();
+        let sites = &self.view.sites;
+        let timeline = self.view.topology.timeline().id();
+        SavedOldSide::save(written, &slices, &sites.state_dir, timeline)
+            .await
+            .map_err(|error| {
+                error
+                    .with("the failback has changed nothing")
+                    .during(format!("save the old side of {}", sites.name()))
+            })
     }
 
     async fn carry_out(&mut self, before: &Config, routes: &[OpenPipeline]) -> Result<()> {
@@ -585,11 +613,19 @@ fn report(
     let since = turn
         .and_then(|turn| turn.view.topology.timeline().fork())
         .map(|fork| fork.began);
+    let old_side = turn
+        .filter(|_| slices[0].leader.is_none())
+        .map(|turn| {
+            let timeline = turn.view.topology.timeline().id();
+            SavedOldSide::recorded(&turn.view.sites.state_dir, timeline)
+        })
+        .unwrap_or_default();
     Ok(FailbackReport {
         pipeline: TopicPartition::pipeline(&slices[0].name).to_owned(),
         reversed: slices[0].is_reversed(),
         partly_elsewhere: route.is_cluster() && !turn.is_some_and(ClusterFailback::is_copied_here),
         lost: replaced_items::lost(&folders, since)?,
+        old_side,
         from: route.source.place,
         to: route.sink.place,
     })

@@ -258,7 +258,7 @@ fn cursors(config: &Config) -> impl Iterator<Item = String> {
     })
 }
 
-/// Removes a pipeline's folder. Keeps `replaced.jsonl`, because the items in that file may exist nowhere else. Returns
+/// Removes a pipeline's folder. Keeps the items that driftless has replaced, which may exist nowhere else. Returns
 /// a sentence about what was removed.
 fn clear(local: &StateDir, keeps_journal: bool) -> Result<String> {
     let folder = local.dir();
@@ -267,14 +267,18 @@ fn clear(local: &StateDir, keeps_journal: bool) -> Result<String> {
     };
     let journals = local.journals();
     let has_journal = !journals.is_empty();
-    let mut kept = "";
+    let mut kept = Vec::new();
     for entry in fs::read_dir(folder).map_err(failed)? {
         let entry = entry.map_err(failed)?;
         if keeps_journal && journals.contains(&entry.path()) {
             continue;
         }
-        if entry.file_name() == replaced_items::FILE {
-            kept = replaced_items::FILE;
+        let name = entry.file_name().to_string_lossy().into_owned();
+        if name == driftless_core::git_ignore::FILE {
+            continue;
+        }
+        if replaced_items::is_saved_entry(&name) {
+            kept.push(name);
         } else if entry.path().is_dir() {
             fs::remove_dir_all(entry.path()).map_err(failed)?;
         } else {
@@ -291,10 +295,12 @@ fn clear(local: &StateDir, keeps_journal: bool) -> Result<String> {
     };
     let removed = format!("removed its folder {}{journal}", folder.display());
     if !kept.is_empty() {
+        kept.sort();
         return Ok(format!(
-            "{removed}, except {kept}: it may be the only copy of items that driftless has replaced"
+            "{removed}, except {}: that may be the only copy of items that driftless has replaced",
+            kept.join(", ")
         ));
     }
-    fs::remove_dir(folder).map_err(failed)?;
+    fs::remove_dir_all(folder).map_err(failed)?;
     Ok(removed)
 }

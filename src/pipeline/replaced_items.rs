@@ -30,10 +30,15 @@ use crate::state_dir::{StateDir, unusable};
 
 /// The name of the file, in the pipeline's directory for local state.
 pub(crate) const FILE: &str = "replaced.jsonl";
-/// The file beside it that has the resources that a failback has removed, in the form that `tctl create` takes.
-const OF_FAILBACK: &str = "only-old.yaml";
+/// The stem of the files beside it that have the resources that a failback has removed, for `tctl create`.
+const OF_FAILBACK: &str = "only-old";
 /// The same for a rewind, which a failback follows.
-const OF_REWIND: &str = "only-replica.yaml";
+const OF_REWIND: &str = "only-replica";
+
+/// Whether the entry `name` of a pipeline's directory has replaced items, or says how to read them.
+pub(crate) fn is_saved_entry(name: &str) -> bool {
+    name.starts_with("replaced") || name.starts_with("only-")
+}
 
 /// When a destination may have items that its source never had.
 pub(crate) struct ItemSaveTrigger {
@@ -213,7 +218,7 @@ impl ReplicaOnlyItemFinder {
     }
 }
 
-fn hash(bytes: &[u8]) -> u64 {
+pub(crate) fn hash(bytes: &[u8]) -> u64 {
     let mut hasher = DefaultHasher::new();
     hasher.write(bytes);
     hasher.finish()
@@ -238,7 +243,7 @@ fn line(key: &[u8], value: &[u8]) -> Value {
 }
 
 /// Whether the item with this key may hold credentials. True if the item's class is unknown.
-fn may_hold_credentials(key: &[u8]) -> bool {
+pub(crate) fn may_hold_credentials(key: &[u8]) -> bool {
     let Some(class) = item_classes::of(key).map(|known| known.class) else {
         return true;
     };
@@ -255,7 +260,7 @@ fn may_hold_credentials(key: &[u8]) -> bool {
 }
 
 /// Whether nobody misses the item with this key: a heartbeat, a login, or what an auth server writes when it starts.
-fn is_passing(key: &[u8]) -> bool {
+pub(crate) fn is_passing(key: &[u8]) -> bool {
     matches!(
         item_classes::of(key).map(|known| known.class),
         Some(
@@ -366,8 +371,8 @@ impl OverwrittenItems {
         *self == Self::default()
     }
 
-    /// Writes the removed resources, if there are any, to the file `name`.
-    fn write_resources(&mut self, local: &StateDir, name: &str) -> Result<()> {
+    /// Writes the removed resources, if there are any, to `STEM.yaml`. If that has others, to `STEM-2.yaml`, and so on.
+    fn write_resources(&mut self, local: &StateDir, stem: &str) -> Result<()> {
         if self.only_old.is_empty() {
             return Ok(());
         }
@@ -379,10 +384,18 @@ impl OverwrittenItems {
             documents.join("---\n")
         );
 
-        let path = local.file(name);
-        let mut file = local.open(name)?;
-        file.set_len(0)
-            .and_then(|()| file.write_all(text.as_bytes()))
+        let mut name = format!("{stem}.yaml");
+        let mut number = 1;
+        // A repeated command finds its own file, unless the operator has edited that.
+        while local.file(&name).exists() && local.read(&name).as_ref() != Some(&text) {
+            number += 1;
+            name = format!("{stem}-{number}.yaml");
+        }
+
+        let path = local.file(&name);
+        local
+            .open(&name)?
+            .write_all(text.as_bytes())
             .map_err(|error| unusable("write", &path, error))?;
         self.file = Some(path);
         Ok(())

@@ -11,6 +11,7 @@ mod tests;
 
 use std::sync::Arc;
 
+use driftless_core::convert::column_reader::ColumnReader;
 use driftless_core::convert::{AuditEventCodec, ItemCodec, ItemSizeLimit, RowConverter};
 use driftless_core::damage_policy::{DamagePolicy, RawDamagePolicy};
 use driftless_core::endpoint::{BackendRegistration, EndpointSettings};
@@ -150,6 +151,25 @@ pub(crate) fn damage_policy(
 /// Those of the backend's [`BackendRegistration::codec`].
 pub(crate) fn codec(side: &dyn EndpointSettings) -> Result<Arc<dyn ItemCodec>> {
     (side.registration().codec)(&ItemSizeLimit::default())
+}
+
+/// Returns what shows the raw rows of a `backend` for which there are no settings, as in a backup that is read alone.
+pub(crate) fn columns(backend: &BackendRegistration) -> Option<Arc<dyn ColumnReader>> {
+    match backend.backend {
+        #[cfg(feature = "postgresql")]
+        driftless_postgres::BACKEND => {
+            Some(Arc::new(driftless_postgres::PostgresColumnReader::default()))
+        }
+        #[cfg(feature = "dynamodb")]
+        driftless_dynamodb::BACKEND => {
+            Some(Arc::new(driftless_dynamodb::DynamoColumnReader::default()))
+        }
+        #[cfg(feature = "etcd")]
+        driftless_etcd::BACKEND => Some(Arc::new(
+            driftless_core::convert::column_reader::ItemColumns(driftless_etcd::row_body::to_item),
+        )),
+        _ => None,
+    }
 }
 
 /// Returns the functions that read and write Teleport's audit events in the rows of `side`.

@@ -18,7 +18,7 @@ use crate::table_definition::DynamoTableDefinition;
 
 /// Reads the items of a raw table as columns. Caches the key schema of the table that it read last.
 #[derive(Default)]
-pub(crate) struct DynamoColumnReader(Mutex<Option<(Arc<SourceTable>, DynamoKeyCodec)>>);
+pub struct DynamoColumnReader(Mutex<Option<(Arc<SourceTable>, DynamoKeyCodec)>>);
 
 impl ColumnReader for DynamoColumnReader {
     fn describe(&self, table: &Arc<SourceTable>) -> Result<TableColumns> {

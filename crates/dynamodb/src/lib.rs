@@ -62,6 +62,7 @@ mod write_budget;
 
 use std::sync::Arc;
 
+pub use column_reader::DynamoColumnReader;
 pub use connect::DynamoTableClient;
 use driftless_core::endpoint::BackendRegistration;
 use driftless_core::model::BackendName;

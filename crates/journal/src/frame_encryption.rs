@@ -3,6 +3,7 @@
 //! ```text
 //! extracted   = HKDF-SHA256-Extract("driftless journal 1", the caller's key)
 //! key id      = HKDF-SHA256-Expand(extracted, "id", 8), as u64
+//! identity    = HKDF-SHA256-Expand(extracted, "identity", 32), the secret of an age identity
 //! segment key = HKDF-SHA256-Expand(extracted, "segment" SHA-256(all bytes of the segment's head), 32)
 //! nonce       = u32 0, u64 sequence of the frame
 //! payload     = ciphertext and tag[16], with the frame's head up to its checksums as associated data
@@ -82,6 +83,17 @@ impl JournalEncryptionKey {
     /// Returns the id by which segments name the key.
     pub fn id(&self) -> u64 {
         self.id
+    }
+
+    /// Returns the secret of the age identity that belongs to this key. It does not reveal the key.
+    pub fn identity_secret(&self) -> [u8; KEY] {
+        let mut secret = [0; KEY];
+        let drawn = self
+            .extracted
+            .expand(&[b"identity"], HKDF_SHA256)
+            .and_then(|okm| okm.fill(&mut secret));
+        drawn.expect("HKDF must be able to give 32 bytes");
+        secret
     }
 
     /// Returns the key of the segment whose head has these bytes.

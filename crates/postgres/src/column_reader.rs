@@ -53,7 +53,7 @@ const ERA: i64 = 146_097 * DAY;
 
 /// Decodes the rows of any PostgreSQL table into JSON columns.
 #[derive(Default)]
-pub(crate) struct PostgresColumnReader(TableDefinitionCache);
+pub struct PostgresColumnReader(TableDefinitionCache);
 
 impl ColumnReader for PostgresColumnReader {
     fn describe(&self, table: &Arc<SourceTable>) -> Result<TableColumns> {

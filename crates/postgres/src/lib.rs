@@ -54,6 +54,7 @@ pub mod wire;
 
 use std::sync::Arc;
 
+pub use column_reader::PostgresColumnReader;
 pub use connect::{PostgresConnector, ReplicationConnection};
 use driftless_core::endpoint::BackendRegistration;
 use driftless_core::model::BackendName;

@@ -20,7 +20,7 @@ pub(crate) struct HistorySourceArgs {
         env = "DRIFTLESS_BACKUP"
     )]
     pub from: Option<String>,
-    /// The age identity that decrypts the backup; without --from, reads the backup of the configuration
+    /// The age identity that decrypts the backup, or the journal key for what `failback` has saved; without --from, reads the backup of the configuration
     #[arg(
         short,
         long,

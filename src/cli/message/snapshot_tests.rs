@@ -345,6 +345,17 @@ fn receipts_of_a_failover() {
             unsaved: BTreeMap::from([("sessions".to_owned(), 1)]),
             backup: None,
         },
+        old_side: crate::SavedOldSide {
+            saved: Some(crate::SavedCopy {
+                uri: "s3://acme-backups/teleport/replaced-20260401T134541.000Z".to_owned(),
+                key: crate::SavedCopyKey::BackupIdentity,
+                is_whole: true,
+            }),
+            replaced_secrets: texts(["github/corp", "/web/users/alice/pwd"]),
+            revived: texts(["user/mallory"]),
+            only_live: texts(["role/new"]),
+            ..crate::SavedOldSide::default()
+        },
     };
 
     let promotions = promotions().map(|(title, one)| (title, command_receipts::promotion(&one)));

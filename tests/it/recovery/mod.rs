@@ -1,5 +1,6 @@
 //! Failover, failback and point-in-time recovery.
 
+mod auto_scaling;
 mod drill;
 mod failback;
 mod failover_under_load;
@@ -11,6 +12,7 @@ mod promoted_store;
 mod random_moments;
 mod replay;
 mod restore;
+mod saved_old_side;
 mod source_lost;
 mod source_states;
 mod standby;

@@ -451,6 +451,7 @@ fn a_forgotten_pipeline_leaves_only_data() {
     let left: Vec<_> = std::fs::read_dir(&state)
         .unwrap()
         .map(|entry| entry.unwrap().file_name())
+        .filter(|name| name != ".gitignore")
         .collect();
     assert_eq!(left, ["replaced.jsonl"], "the journal holds private keys");
     assert_eq!(
