@@ -29,7 +29,7 @@
 //! | `c` | columns by `attnum`, separated by commas: name and type, `+` if the catalog holds its value for older rows |
 //! | `h` | object id of the table or its first partition, number of its file, object id of its TOAST table |
 //! | `l` | [`TableDefinition::partitions`], each followed by a comma, or `,` for none |
-//! | `a` | the last transaction that altered a column |
+//! | `a` | a hash of the last transaction that altered each column |
 //! | `e` | its enums and composite types, separated by commas: `<type>=` and their parts in order, separated by dots |
 
 use std::collections::BTreeSet;
@@ -52,10 +52,12 @@ pub(crate) fn of(shape: &TableDefinition) -> String {
             column.typmod
         );
     }
-    let altered = shape.columns.iter().map(|column| column.altered);
-    let altered = altered
-        .reduce(|newest, one| if precedes(newest, one) { one } else { newest })
-        .unwrap_or_default();
+    // Transaction numbers wrap around, and a column keeps its number for ever. So they have no order.
+    let altered = shape
+        .columns
+        .iter()
+        .map(|column| column.altered.to_string());
+    let altered = hash(&altered.collect::<Vec<_>>().join("."));
     let parts_of = |one: &UserType| match &one.kind {
         UserTypeKind::Enum(labels) => Vec::from_iter(labels.iter().map(|label| hash(label))),
         UserTypeKind::Composite(fields) => fields.iter().map(|(name, ..)| hash(name)).collect(),
@@ -84,7 +86,7 @@ pub(crate) fn of(shape: &TableDefinition) -> String {
         ("c", &columns.join(",")),
         ("h", &heap),
         ("l", &partitions),
-        ("a", &altered.to_string()),
+        ("a", &altered),
         ("e", &enums),
     ];
     let parts = parts.iter().filter(|(_, value)| !value.is_empty());
@@ -116,11 +118,6 @@ fn hash(name: &str) -> String {
     hex::encode(&Sha256::digest(name)[..8])
 }
 
-/// Whether transaction `first` is older than transaction `second`. Transaction numbers wrap around after 2^32.
-fn precedes(first: u32, second: u32) -> bool {
-    (1..1 << 31).contains(&second.wrapping_sub(first))
-}
-
 /// Whether the stream contains every row change made between the fingerprints `before` and `now`, see
 /// [`driftless_core::row_store::TableFingerprint::is_continuous`].
 pub(crate) fn is_gapless(before: &str, now: &str) -> bool {
@@ -142,7 +139,7 @@ pub(crate) fn is_gapless(before: &str, now: &str) -> bool {
         || differs("c", |before, now| columns(now).len() > columns(before).len() + 1)
         || differs("l", has_regrouped_rows)
         || differs("e", has_renamed_label)
-        || rewrite == TableRewriteKind::Alter && differs("a", is_newer)
+        || rewrite == TableRewriteKind::Alter && differs("a", |before, now| before != now)
         || rewrite != TableRewriteKind::None && differs("c", has_backfilled_column);
     !is_gap
 }
@@ -194,10 +191,6 @@ fn has_regrouped_rows(before: &str, now: &str) -> bool {
         || now
             .split(',')
             .any(|one| !one.ends_with('+') && !old.contains(one))
-}
-
-fn is_newer(before: &str, now: &str) -> bool {
-    precedes(before.parse().unwrap_or(0), now.parse().unwrap_or(0))
 }
 
 /// Parses a fingerprint's part `c` into the name, type and `+` flag of each column, indexed by `attnum`. `+` means that
@@ -455,7 +448,19 @@ mod tests {
     }
 
     #[test]
-    fn transaction_numbers_wrap_around() {
-        assert!(precedes(u32::MAX - 1, 5) && !precedes(5, u32::MAX - 1) && !precedes(5, 5));
+    fn an_altered_column_is_a_gap_however_old_the_table_is() {
+        for (created, altered) in [(7, 7 + (1 << 31)), (7, u32::MAX), (u32::MAX, 7), (9, 7)] {
+            let before = table(&[("a", 1, created), ("b", 2, created)]);
+            let now = with_heap(table(&[("a", 1, created), ("b", 2, altered)]), [10, 13, 14]);
+            assert!(!is_gapless(&of(&before), &of(&now)), "{created} {altered}");
+        }
+    }
+
+    #[test]
+    fn a_stored_transaction_number_is_a_gap_only_after_a_rewrite() {
+        let stored = "h:10.11.12;a:7";
+        let now = table(&[("a", 1, 7)]);
+        assert!(is_gapless(stored, &of(&now)));
+        assert!(!is_gapless(stored, &of(&with_heap(now, [10, 13, 14]))));
     }
 }
