@@ -28,6 +28,9 @@ pub(crate) struct DestinationColumn {
     pub to_enum: String,
     /// The type's equality operator.
     pub equality: String,
+    /// Whether equal values may be spelled differently, as `'a'` and `'A'` in `citext`, or `1.0` and `1.00`. True unless
+    /// the type is known to have one spelling for each value.
+    pub has_spellings: bool,
     /// OID of the type.
     pub oid: u32,
     /// Whether the values can be sent as an array, because an array type exists. Otherwise rows go through a temporary
@@ -78,7 +81,11 @@ const COLUMNS: &str = concat!(
             and o.attrelid = coalesce((select relid::oid from pg_partition_tree(a.attrelid) where isleaf order by 1 limit 1), a.attrelid)), \
         case when b.typtype = 'e' and b.oid <> t.oid then '::' || format_type(b.oid, -1) else '' end, coalesce(",
     equality!("opcdefault and opcintype = b.oid"),
-    ", '=') from pg_attribute a join pg_type t on t.oid = a.atttypid, \
+    ", '='), \
+        not (b.typtype = 'e' or b.oid = any('{bool,bytea,int2,int4,int8,date,timestamp,timestamptz,uuid}'::regtype[]) \
+            or b.oid = any('{text,varchar}'::regtype[]) \
+                and exists (select from pg_collation where oid = a.attcollation and collisdeterministic)) \
+    from pg_attribute a join pg_type t on t.oid = a.atttypid, \
         lateral (with recursive base(oid) as (select t.oid union select typbasetype from pg_type join base using (oid)) \
             select oid, typtype from base join pg_type using (oid) where typtype <> 'd') b \
     where a.attrelid = $1 and a.attnum > 0 and not a.attisdropped order by a.attnum"
@@ -164,6 +171,7 @@ impl DestinationTable {
                 older: get(&row, 9)?,
                 to_enum: get(&row, 10)?,
                 equality: get(&row, 11)?,
+                has_spellings: get(&row, 12)?,
             });
         }
         let unique = unique.map_err(broken)?;

@@ -138,11 +138,10 @@ impl RowSender<'_> {
         self.fill(sorted, way).await?;
         for group in &sorted.groups {
             self.pipeline.about = Some(Arc::clone(&group.binding.target));
-            let mut keys = group.deletes.clone();
+            self.apply_deletes(sorted, group).await?;
             if way >= RowWriteMethod::Replace {
-                keys.extend(group.written());
+                self.delete(sorted, group, &group.written()).await?;
             }
-            self.delete(sorted, group, &keys).await?;
         }
         for group in &sorted.groups {
             self.pipeline.about = Some(Arc::clone(&group.binding.target));
@@ -184,6 +183,35 @@ impl RowSender<'_> {
         }
         self.control(lock_waits::RESTORE_TIMEOUT).await;
         Ok(())
+    }
+
+    /// Deletes the rows that the source has deleted. A row whose key has another spelling is not one of them.
+    async fn apply_deletes(
+        &mut self,
+        sorted: &ChangesByTable<'_>,
+        group: &TableChangeGroup,
+    ) -> Result<(), TransactionFailure> {
+        let binding = &*group.binding;
+        let keys = RowProjection {
+            sorted,
+            binding,
+            rows: &group.deletes,
+            key: Some(OldOrNewKey::New),
+            columns: &[],
+        };
+        let key = &binding.shape.key;
+        let text = |feed: &statement_builder::StatementInput<'_>| {
+            statement_builder::delete_exact(&binding.target.rows, feed)
+        };
+        self.run(
+            binding,
+            key,
+            key.len(),
+            &keys,
+            StatementPurpose::Data,
+            &text,
+        )
+        .await
     }
 
     async fn delete(

@@ -136,6 +136,7 @@ impl TableColumnMapping {
             type_sql,
             to_enum,
             equality,
+            has_spellings,
             ..
         } = self.column(index);
         StatementInputColumn {
@@ -143,6 +144,7 @@ impl TableColumnMapping {
             type_sql,
             to_enum,
             equality,
+            has_spellings: *has_spellings,
             form,
         }
     }

@@ -4,6 +4,9 @@
 //! `$2`, … one per column), or a temporary table that COPY has filled. Column `i` of a feed is called `c<i>`.
 //!
 //! Invariant: a row's value reaches the server only as a parameter or as COPY data, never inside a statement's text.
+//!
+//! The engine compares keys as bytes, so it takes two spellings of one key for two rows. It writes one and removes the
+//! other, in any order. Therefore [`upsert`] also writes the key's spelling, and [`delete_exact`] spares another one.
 
 use std::ops::Range;
 
@@ -20,6 +23,8 @@ pub(crate) struct StatementInputColumn<'a> {
     pub to_enum: &'a str,
     /// The type's equality operator.
     pub equality: &'a str,
+    /// See [`crate::destination::destination_table::DestinationColumn::has_spellings`].
+    pub has_spellings: bool,
     /// The form of the values. Text values have type text in the feed; the statement casts them.
     pub form: ValueEncoding,
 }
@@ -116,7 +121,8 @@ pub(crate) fn upsert(
         insert(table, feed, overriding),
         list(key.iter().copied(), name)
     );
-    let rest = || (0..feed.columns.len()).filter(|i| !key.contains(i));
+    let may_differ = |i: &usize| !key.contains(i) || feed.columns[*i].has_spellings;
+    let rest = || (0..feed.columns.len()).filter(may_differ);
     if rest().next().is_none() {
         return format!("{insert} do nothing");
     }
@@ -139,6 +145,21 @@ pub(crate) fn delete(table: &str, feed: &StatementInput<'_>) -> String {
         feed.relation(false),
         feed.join(0..feed.columns.len())
     )
+}
+
+/// Like [`delete`], but keeps a row whose values are equal and spelled differently.
+pub(crate) fn delete_exact(table: &str, feed: &StatementInput<'_>) -> String {
+    let mut statement = delete(table, feed);
+    for (i, column) in feed.columns.iter().enumerate() {
+        if column.has_spellings {
+            statement.push_str(&format!(
+                " and pg_catalog.format('%s', t.{}) collate pg_catalog.\"C\" = pg_catalog.format('%s', {})",
+                column.name,
+                feed.value(i)
+            ));
+        }
+    }
+    statement
 }
 
 /// Returns the statement that updates rows. The first `key` columns of the feed identify a row, and the other columns
@@ -264,6 +285,7 @@ mod tests {
             type_sql,
             to_enum: "",
             equality: "=",
+            has_spellings: false,
             form,
         };
         let columns = vec![

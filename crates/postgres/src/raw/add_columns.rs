@@ -421,6 +421,7 @@ mod tests {
             full_type: "integer".into(),
             to_enum: String::new(),
             equality: "=".into(),
+            has_spellings: false,
             oid: 23,
             in_arrays: true,
             always: false,
