@@ -394,6 +394,12 @@ impl TableDefinition {
         TableName::new(&self.schema, &self.name)
     }
 
+    /// Whether the table `oid` is one of this table's [`TableDefinition::partitions`].
+    pub(crate) fn has_partition(&self, oid: u32) -> bool {
+        let prefix = format!("{oid}.");
+        self.partitions.iter().any(|one| one.starts_with(&prefix))
+    }
+
     /// Iterates over the replicated columns, and then over the generated ones.
     pub(crate) fn all_columns(&self) -> impl Iterator<Item = &ColumnDefinition> {
         self.columns

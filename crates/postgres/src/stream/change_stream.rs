@@ -18,6 +18,7 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 use super::change_assembler::ChangeAssembler;
+use super::partition_guard::PartitionGuard;
 use super::relation_cache::{RelationCache, TableDefinitionLookup};
 use super::transaction_spool::{BLOCK, SpoolReader, TransactionSpool};
 use super::wal_receiver_channel::{DisconnectReason, WalReceiverChannel};
@@ -44,6 +45,7 @@ pub(crate) struct PostgresChangeStream {
     definitions: Arc<dyn TableDefinitionLookup>,
     state_dir: PathBuf,
     relations: RelationCache,
+    partitions: PartitionGuard,
     assembler: ChangeAssembler,
     batch: Option<ChangeBatch>,
     frames: Vec<u8>,
@@ -108,6 +110,7 @@ impl PostgresChangeStream {
             definitions,
             state_dir,
             relations: RelationCache::without(from.stale_tables()),
+            partitions: PartitionGuard::default(),
             batch: None,
             frames: Vec::new(),
             read: 0,
@@ -404,6 +407,7 @@ impl PostgresChangeStream {
         if !batch.is_empty() && filled(batch) + CHANGE_COST + bytes > self.pool.batch_bytes() {
             return Ok(Some(FramePauseReason::Full));
         }
+        self.partitions.admit(message)?;
         self.assembler.change(message, &self.relations, batch)?;
         Ok(None)
     }
@@ -439,6 +443,7 @@ impl PostgresChangeStream {
             frames,
             read,
             relations,
+            partitions,
             definitions,
             ..
         } = self;
@@ -459,6 +464,9 @@ impl PostgresChangeStream {
             ));
         };
         relations.describe(&relation, definitions.as_ref()).await?;
+        partitions
+            .describe(relation.oid, relations, definitions.as_ref())
+            .await?;
         match playback {
             Some((playback, _)) => playback.pass(),
             None => *read += length,

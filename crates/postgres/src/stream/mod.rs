@@ -18,6 +18,7 @@ pub(crate) mod change_observer;
 pub(crate) mod change_stream;
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) mod fuzzing;
+mod partition_guard;
 mod relation_cache;
 pub(crate) mod slot_monitor;
 mod source_guard;
