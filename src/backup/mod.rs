@@ -301,8 +301,28 @@ async fn refuse_half_restored(config: &Config, pipeline: &AnyPipeline) -> Result
     }
 }
 
-/// Saves the state and the files of `primary` as they are now.
+/// Saves the state and the files of `primary` as they are now. Starts again if a migration of the source outdates the
+/// snapshot before all tables are read.
 async fn take_snapshot(
+    config: &Config,
+    primary: &AnyPipeline,
+    backup: &BackupConfig,
+    uploader: &mut BackupUploader,
+) -> Result<OnDemandBackup> {
+    /// LIMIT: a deployment may run several migrations in a row, and each attempt may read the whole source.
+    const RESTARTS: u32 = 9;
+    for _ in 0..RESTARTS {
+        match Box::pin(try_snapshot(config, primary, backup, uploader)).await {
+            Err(error) if error.kind() == driftless_core::error::ErrorKind::StageLost => {
+                tracing::info!(%error, "starting the backup again");
+            }
+            done => return done,
+        }
+    }
+    Box::pin(try_snapshot(config, primary, backup, uploader)).await
+}
+
+async fn try_snapshot(
     config: &Config,
     primary: &AnyPipeline,
     backup: &BackupConfig,

@@ -10,6 +10,7 @@
 //! Each page begins after the last key of the page before, not at a row number. So a row that does not change is read
 //! exactly once, even if other rows come and go. Nothing is written, and every session is read-only.
 
+mod frozen_view;
 mod open_statements;
 mod open_transactions;
 mod range_split;
@@ -19,6 +20,7 @@ mod readable_tables;
 mod reader_cache;
 mod scan_order;
 mod sequence_table;
+mod snapshot_check;
 mod sorted_keys;
 mod time_format;
 
@@ -48,8 +50,8 @@ use crate::connect::PostgresConnector;
 use crate::errors::translate;
 use crate::raw::schema::table_scripts::TableScriptCache;
 use crate::raw::sequences;
+use crate::session::TypedQueries as _;
 use crate::session::source_locks::{READ_PATIENCE, repeat_while_locked};
-use crate::session::{ExportedSnapshotName, SessionSettings, TypedQueries as _};
 use crate::table_definition::TableDefinition;
 use crate::{PostgresSource, table_fingerprint};
 
@@ -217,6 +219,9 @@ impl PostgresStore {
     /// Reads the table definitions from the catalog, and returns a [`TableReadPlan`] for reading each table. Reuses the
     /// cached plan if a table's definition is unchanged.
     async fn load(&self) -> Result<Vec<Arc<TableReadPlan>>> {
+        if self.sessions.is_frozen() {
+            return Ok(self.cached_plans());
+        }
         let client = self.sessions.endpoint().borrow().await?;
         let shapes = match &self.view {
             StoreTableScope::Source(scope, need) => {
@@ -345,7 +350,7 @@ impl PostgresStore {
         }
         let sampled_pages = SAMPLE * count as u64;
         let percent = (sampled_pages as f64 * 100.0 / pages.max(1) as f64).min(100.0);
-        let mut stream = self.select(&plan.sample(percent)).await?;
+        let mut stream = self.select(plan, &plan.sample(percent)).await?;
         let mut cursors = Vec::new();
         while let Some(row) = stream.next().await? {
             plan.order
@@ -374,7 +379,8 @@ impl PostgresStore {
     }
 
     async fn cut_all(&self, count: usize) -> Result<Vec<ScanRange>> {
-        let plans = self.load().await?;
+        let mut plans = self.load().await?;
+        frozen_view::sort_by_last_rewrite(&mut plans);
         let range = |plan: &TableReadPlan, bounds: &RangeBounds| ScanRange {
             name: bounds.name(&plan.table.name),
             table: Arc::clone(&plan.table),
@@ -482,12 +488,12 @@ impl PostgresStore {
                 return Err(Error::bug("cannot continue a scan: it has already ended"));
             }
         };
-        self.select(&plan.scan(bounds, after, limit)?).await
+        self.select(plan, &plan.scan(bounds, after, limit)?).await
     }
 
-    async fn select(&self, sql: &str) -> Result<OpenRowStream> {
+    async fn select(&self, plan: &TableReadPlan, sql: &str) -> Result<OpenRowStream> {
         let failed = |error| self.read_failed(&error, "read a table");
-        let (lease, rows) = self.sessions.query(sql, &[], failed).await?;
+        let (lease, rows) = self.sessions.query(plan, sql, &[], failed).await?;
         Ok(OpenRowStream {
             rows: Box::pin(rows),
             lease,
@@ -525,7 +531,10 @@ impl PostgresStore {
         let failed =
             |error| self.read_failed(&error, format_args!("get rows of table {:?}", table.name));
         let parameters: Vec<_> = arrays.iter().map(|array| array as _).zip(types).collect();
-        let (mut lease, rows) = self.sessions.query(&sql, &parameters, failed).await?;
+        let (mut lease, rows) = self
+            .sessions
+            .query(&plan, &sql, &parameters, failed)
+            .await?;
         let mut rows = std::pin::pin!(rows);
         let index = batch.table(&plan.table);
         let mut scratch = ReusableRowBuffers::default();
@@ -545,38 +554,13 @@ impl PostgresStore {
         ) {
             return translate(error, attempt);
         }
-        self.plans.lock().clear();
+        if !self.sessions.is_frozen() {
+            self.plans.lock().clear();
+        }
         Error::transient(format!(
             "{}; the table was altered meanwhile",
             translate(error, attempt)
         ))
-    }
-
-    async fn freeze(&self) -> Result<Box<dyn RowStore>> {
-        self.load().await?;
-        let holder = self
-            .sessions
-            .endpoint()
-            .borrow_as(SessionSettings::READ)
-            .await?;
-        let failed = |error| translate(&error, "export a snapshot for reading");
-        let (begun, snapshot) = tokio::join!(
-            holder.batch_execute("begin isolation level repeatable read read only"),
-            holder.value("select pg_catalog.pg_export_snapshot()", &[])
-        );
-        let snapshot: String = begun.and(snapshot).map_err(failed)?;
-        let plans = self.plans.lock().clone();
-        Ok(Box::new(Self {
-            sessions: SnapshotSessions::new(
-                self.sessions.endpoint(),
-                SESSIONS,
-                Some((ExportedSnapshotName::new(&snapshot), holder)),
-            ),
-            publication: self.publication.clone(),
-            scripts: self.scripts.clone(),
-            plans: Mutex::new(plans),
-            ..Self::new(self.sessions.endpoint(), self.view.clone())
-        }))
     }
 }
 

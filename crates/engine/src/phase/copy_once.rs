@@ -8,9 +8,9 @@
 use std::sync::Arc;
 
 use driftless_core::convert::RowConverter;
-use driftless_core::error::Result;
+use driftless_core::error::{Error, Result};
 use driftless_core::model::{
-    ChangeBatch, Checkpoint, CheckpointMarker, FullScanId, Position, UnixMicros,
+    ChangeBatch, Checkpoint, CheckpointMarker, FullScanId, Position, SourceTable, UnixMicros,
 };
 use driftless_core::page_reader::PageReader;
 use driftless_core::row_store::RowStore;
@@ -22,7 +22,7 @@ use crate::diff::key_set_digest::KeySetDigest;
 use crate::engine_status::PipelinePhase;
 use crate::flow::resync_handoff::ResyncHandoff;
 use crate::phase::initial_snapshot;
-use crate::phase::resync::{OnPage, ResyncComparer, all_ranges, swept_ranges};
+use crate::phase::resync::{OnPage, ResyncComparer, swept_ranges};
 use crate::pipeline::EnginePipeline;
 use crate::status_reason::StatusReason;
 use crate::write_admission::WriteRefusal;
@@ -97,11 +97,14 @@ pub(crate) async fn run(
     )
     .await?;
     let (store, one_moment) = initial_snapshot::view(pipeline).await?;
+    if one_moment {
+        refuse_other_tables(store.as_ref(), &tables).await?;
+    }
     pipeline.demote(false).await?;
     let walk = if resumes {
         last
     } else {
-        begin(claimed, lanes, newest + 1, is_seeded).await?
+        begin(claimed, lanes, store.as_ref(), newest + 1, is_seeded).await?
     };
     // If the comparison reads all rows of the source, it counts them again, and replaces the counts of the copy.
     let compares_all = resumes || is_seeded;
@@ -151,6 +154,16 @@ pub(crate) async fn run(
     Ok(copied)
 }
 
+/// Fails if `view` has other tables than those for which the sink was `prepared`. The next attempt prepares it again.
+async fn refuse_other_tables(view: &dyn RowStore, prepared: &[Arc<SourceTable>]) -> Result<()> {
+    if view.tables().await? == prepared {
+        return Ok(());
+    }
+    Err(Error::transient(
+        "cannot copy the source: its tables were altered while the destination was prepared",
+    ))
+}
+
 fn count(
     converter: &dyn RowConverter,
     now: UnixMicros,
@@ -178,6 +191,7 @@ fn count(
 async fn begin(
     claimed: &mut ClaimedLanes<'_>,
     lanes: &[Checkpoint],
+    store: &dyn RowStore,
     number: u64,
     is_seeded: bool,
 ) -> Result<FullScanId> {
@@ -193,7 +207,7 @@ async fn begin(
     let ranges = if is_seeded {
         Vec::new()
     } else {
-        claimed.pipeline.source_store.ranges(count).await?
+        store.ranges(count).await?
     };
     upto.extend(initial_snapshot::range_entries(walk, &ranges));
     // This copy does not follow the source, so remove the positions that an earlier `run` reached. A later `run` begins
@@ -224,14 +238,12 @@ async fn compare(
         ..comparer
     };
     let work = async {
+        let sink_ranges = swept_ranges(pipeline).await?;
         if compares_all {
-            comparer
-                .walk_source(None, all_ranges(store.as_ref()).await?, on_page)
-                .await?;
+            comparer.walk_both(sink_ranges, on_page).await?;
+        } else {
+            comparer.walk_sink(None, sink_ranges).await?;
         }
-        comparer
-            .walk_sink(None, swept_ranges(pipeline).await?)
-            .await?;
         Ok((comparer.tally, comparer.common))
     };
     let mut work = std::pin::pin!(work);

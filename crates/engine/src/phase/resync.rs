@@ -13,7 +13,7 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use driftless_core::batch_pool::BatchPool;
-use driftless_core::error::Result;
+use driftless_core::error::{Error, ErrorKind, Result};
 use driftless_core::failpoint;
 use driftless_core::model::{
     ChangeBatch, ChangeOp, ChangePositionScheme, Checkpoint, FullScanId, PartitionId, Position,
@@ -173,6 +173,39 @@ impl<'a> ResyncComparer<'a> {
             walked.map_err(|error| error.in_tables([&range.table.name]))?;
         }
         Ok(())
+    }
+
+    /// Does both walks, one table after the other. So a frozen view must be able to show a table only for as long as
+    /// that table takes, and those before it.
+    pub(crate) async fn walk_both(
+        &mut self,
+        mut sink_ranges: PendingRanges,
+        on_page: &mut OnPage<'_>,
+    ) -> Result<()> {
+        let source_ranges = all_ranges(self.source.as_ref()).await?;
+        self.reset_progress(source_ranges.len() + sink_ranges.len());
+        for ranges in source_ranges.chunk_by(|(one, _), (next, _)| one.table == next.table) {
+            let table = &ranges[0].0.table;
+            let blame = |error: Error| error.in_tables([&table.name]);
+            for (range, after) in ranges {
+                let mut scanned = ScannedSide::Source(&mut *on_page);
+                let walk = self.walk_range(None, range, table, after.clone(), &mut scanned);
+                walk.await.map_err(blame)?;
+            }
+            let own: PendingRanges = sink_ranges
+                .extract_if(.., |(range, _)| range.table.name == table.name)
+                .collect();
+            for (range, after) in own {
+                let mut scanned = ScannedSide::Sink;
+                let walk = self.walk_range(None, &range, table, after, &mut scanned);
+                walk.await.map_err(blame)?;
+            }
+        }
+        if sink_ranges.is_empty() {
+            return Ok(());
+        }
+        // A source may have no range for a table without rows.
+        self.walk_sink(None, sink_ranges).await
     }
 
     /// Walks over the sink and removes the rows that the source lacks. If `id` is given, the checkpoint records the
@@ -482,8 +515,19 @@ pub(crate) async fn resumed(
 ) -> Result<PendingRanges> {
     let mut ranges = Vec::new();
     for (name, position) in walk.ranges(checkpoint) {
-        if *position != Position::End {
-            ranges.push((store.range(name).await?, position.clone()));
+        if *position == Position::End {
+            continue;
+        }
+        match store.range(name).await {
+            Ok(range) => ranges.push((range, position.clone())),
+            // The store lists its tables, so it has lost the one of this range.
+            Err(error) if error.kind() == ErrorKind::Refused && store.tables().await.is_ok() => {
+                // A clone that resumes compares all tables afterwards. Any other walk must begin again.
+                if !matches!(walk, FullScanId::Clone(_)) {
+                    return Err(Error::position_lost(format!("{error}; a resync follows")));
+                }
+            }
+            Err(error) => return Err(error),
         }
     }
     Ok(ranges)

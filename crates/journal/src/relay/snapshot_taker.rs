@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 use crossbeam_channel::Sender;
 use driftless_core::batch_pool::BatchPool;
 use driftless_core::convert::ItemCodec;
-use driftless_core::error::{Error, Result};
+use driftless_core::error::{Error, ErrorKind, Result};
 use driftless_core::model::{
     ChangeBatch, ChangePositionScheme, Checkpoint, PartitionId, Position, SourceTable, UnixMicros,
 };
@@ -448,7 +448,12 @@ impl SnapshotTaker {
         let head = self.source.head().await?;
         self.hub.set_tracking(true);
         let snapshot = self.write_step(SnapshotStep::Begin(head, needs)).await?;
-        let read = self.read(snapshot, taken).await;
+        let read = match self.read(snapshot, taken).await {
+            Err(error) if error.kind() == ErrorKind::StageLost => Ok(SnapshotReadOutcome::Invalid(
+                "a table was emptied or altered before driftless had read it",
+            )),
+            read => read,
+        };
         self.hub.set_tracking(false);
         match &read {
             Ok(SnapshotReadOutcome::Whole(head)) => {

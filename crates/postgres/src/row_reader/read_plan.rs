@@ -29,7 +29,8 @@ pub(crate) struct TableReadPlan {
     pub order: ScanOrder,
     /// The SQL select list for a row's body. It gives each column as text or binary, as the body needs it.
     columns: String,
-    from: String,
+    /// The table, as a FROM clause names it.
+    pub from: String,
     /// Mean length of a row in a batch, in bytes; 0 if it is not known yet.
     row_bytes: AtomicUsize,
     /// The table that [`TableReadPlan::serves`] checked last.

@@ -14,6 +14,8 @@ use tokio_postgres::error::SqlState;
 use tokio_postgres::types::{ToSql, Type};
 use tokio_postgres::{Client, RowStream};
 
+use super::read_plan::TableReadPlan;
+use super::snapshot_check::{altered_after_snapshot, lock_unaltered};
 use crate::connect::PostgresConnector;
 use crate::errors::translate;
 use crate::session::source_locks::{READ_PATIENCE, repeat_while_locked};
@@ -92,9 +94,10 @@ impl SnapshotSessions {
     }
 
     /// Starts a query in a session of the pool, which stays busy until the caller has read all rows. While the table
-    /// is locked, gives way and tries again.
+    /// is locked, gives way and tries again. In a snapshot, fails if that can no longer show the table of `plan`.
     pub(crate) async fn query(
         &self,
+        plan: &TableReadPlan,
         sql: &str,
         parameters: &[(&(dyn ToSql + Sync), Type)],
         failed: impl Fn(tokio_postgres::Error) -> Error,
@@ -103,7 +106,13 @@ impl SnapshotSessions {
             let mut lease = self.take().await?;
             lease.busy();
             let asking = lease.client().query_typed_raw(sql, parameters.to_vec());
-            match asking.await {
+            let check =
+                async { Ok(!self.is_frozen() || lock_unaltered(lease.client(), plan).await?) };
+            let (is_unaltered, rows) = tokio::join!(biased; check, asking);
+            if matches!(is_unaltered, Ok(false)) {
+                return Err(altered_after_snapshot(plan));
+            }
+            match is_unaltered.and(rows) {
                 Ok(rows) => Ok((lease, rows)),
                 Err(error) => {
                     // After a lock timeout, the session can be used again.

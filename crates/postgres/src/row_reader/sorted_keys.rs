@@ -176,7 +176,7 @@ impl PostgresStore {
             )
         };
         let parameters: Vec<_> = arrays.iter().map(|array| array as _).zip(types).collect();
-        let (mut lease, rows) = self.sessions.query(&sql, &parameters, failed).await?;
+        let (mut lease, rows) = self.sessions.query(plan, &sql, &parameters, failed).await?;
         let mut rows = std::pin::pin!(rows);
         let before = batch.len();
         let table = batch.table(&plan.table);

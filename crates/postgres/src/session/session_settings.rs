@@ -132,6 +132,11 @@ impl SessionSettings {
         vec![
             ("statement_timeout", ms(self.statement)),
             ("lock_timeout", lock),
+            // At a higher level, a statement that has waited for a table's rewrite would find that table empty.
+            (
+                "default_transaction_isolation",
+                "'read committed'".to_owned(),
+            ),
             (
                 "idle_in_transaction_session_timeout",
                 ms(self.idle_in_transaction),

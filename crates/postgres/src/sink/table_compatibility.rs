@@ -139,6 +139,11 @@ impl<'a> DestinationTableDifferences<'a> {
             self.findings
                 .extend(index_differences::differences(session, &target, shape).await?);
         }
+        // A first copy that begins again finds its own tables, which may have gained columns at the source since.
+        let may_widen = next != UpcomingRowOrigin::Load
+            || follower.schema().is_some()
+                && destination.fitted(&target.name).is_some()
+                && settled(session, shape).await?.is_some();
         match add_columns::renamed(&target, shape, destination.fitted(&target.name).as_deref()) {
             Some(why) if next == UpcomingRowOrigin::Stream && !is_dry => {
                 tracing::warn!(
@@ -146,12 +151,12 @@ impl<'a> DestinationTableDifferences<'a> {
                 );
                 return Ok(());
             }
-            None if next != UpcomingRowOrigin::Load => {
+            None if may_widen => {
                 let new = add_columns::additions(
                     destination,
                     &target,
                     shape,
-                    next == UpcomingRowOrigin::Resync,
+                    next != UpcomingRowOrigin::Stream,
                 )?;
                 if is_dry && !new.is_empty() {
                     return Ok(());

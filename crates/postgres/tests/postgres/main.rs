@@ -7,6 +7,7 @@ mod connect;
 mod contracts;
 mod giving_way;
 mod sink;
+mod snapshots;
 mod store;
 mod stream;
 mod watch;

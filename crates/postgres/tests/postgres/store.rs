@@ -20,7 +20,7 @@ use tokio_postgres::Client;
 use crate::pg_options;
 use crate::sink::{claimed, raw_sink, recorded_tables};
 
-async fn connect(server: &PostgresServer, database: &str) -> Client {
+pub(crate) async fn connect(server: &PostgresServer, database: &str) -> Client {
     let (client, connection) =
         tokio_postgres::connect(&server.url(database), tokio_postgres::NoTls)
             .await
@@ -483,7 +483,11 @@ fn endpoint(server: &PostgresServer, database: &str) -> PostgresConnector {
     PostgresConnector::new(&pg_options("pgstore", server.url(database))).unwrap()
 }
 
-fn raw_source(server: &PostgresServer, database: &str, patterns: &[&str]) -> PostgresStore {
+pub(crate) fn raw_source(
+    server: &PostgresServer,
+    database: &str,
+    patterns: &[&str],
+) -> PostgresStore {
     PostgresStore::source(
         &endpoint(server, database),
         raw(patterns),
@@ -491,7 +495,7 @@ fn raw_source(server: &PostgresServer, database: &str, patterns: &[&str]) -> Pos
     )
 }
 
-async fn page(
+pub(crate) async fn page(
     store: &dyn RowStore,
     range: &ScanRange,
     after: &Position,

@@ -436,6 +436,15 @@ impl SchemaSync {
         if all.missing().is_empty() {
             return Ok(!stale.is_empty());
         }
+        // Attaching a table empties it, and without `may_drop` nothing would copy its rows again.
+        for (name, _) in all.missing() {
+            if !may_drop && all.sink.contains_key(name) {
+                let has_rows = format!("select exists (select from {name})");
+                if sink.value(&has_rows, &[]).await.map_err(failed)? {
+                    return Ok(false);
+                }
+            }
+        }
         refuse(&self.preflight(session, shapes).await?)?;
         let record = "insert into driftless.made_table select name, name <> all($2) from unnest($1) name \
             on conflict (name) do update set settled = excluded.settled";
