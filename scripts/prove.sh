@@ -75,6 +75,7 @@ prove memory-limit tests performance::memory_limit::
 prove pgbench tests backends::postgres::pgbench::pgbench
 prove huge-transaction tests backends::postgres::pgbench::huge
 prove new-tables tests backends::postgres::pgbench::table_made_later
+prove migrations tests backends::postgres::migrations::
 
 # etcd
 prove etcd-chaos tests backends::etcd::chaos::

@@ -24,8 +24,9 @@ fn site(name: &str, source: &PgDb, sink: &PgDb, more: &str) -> TestSite {
     )
 }
 
-fn pgbench(server: &PostgresServer, database: &str, args: &[&str]) {
-    let output = Command::new(server.bin.join("pgbench"))
+pub(super) fn pgbench_command(server: &PostgresServer, database: &str, args: &[&str]) -> Command {
+    let mut command = Command::new(server.bin.join("pgbench"));
+    command
         .args([
             "-h",
             "127.0.0.1",
@@ -36,9 +37,12 @@ fn pgbench(server: &PostgresServer, database: &str, args: &[&str]) {
         ])
         .args(args)
         .arg(database)
-        .env("PGPASSWORD", postgres::PASSWORD)
-        .output()
-        .unwrap();
+        .env("PGPASSWORD", postgres::PASSWORD);
+    command
+}
+
+pub(super) fn pgbench(server: &PostgresServer, database: &str, args: &[&str]) {
+    let output = pgbench_command(server, database, args).output().unwrap();
     assert!(
         output.status.success(),
         "pgbench: {}",
