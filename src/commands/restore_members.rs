@@ -11,7 +11,7 @@ use driftless_core::error::Result;
 use driftless_core::model::{
     ChangeBatch, ChangeOp, LaneClaim, OwnerId, PipelineId, RowChange, StoredPipelineSettings,
 };
-use driftless_core::timing_settings::wall_clock;
+use driftless_core::server_clocks::AgreedTime;
 use driftless_objects::config_keys::ObjectEndpointSettings as ObjectSettings;
 use serde::Serialize;
 
@@ -201,7 +201,7 @@ impl AuditEventWriter {
         if event
             .as_ref()
             .and_then(|event| event.expires)
-            .is_some_and(|at| at <= wall_clock())
+            .is_some_and(|at| at <= AgreedTime::now().expired_until)
         {
             return;
         }

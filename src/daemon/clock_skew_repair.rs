@@ -1,5 +1,6 @@
-//! Has the replica repaired after this machine's clock was ahead. Meanwhile items looked expired and were left out, and
-//! the source does not send them again. The sign is that the clock goes back, within a process or between two.
+//! Has the replica repaired after this machine's clock was ahead. Meanwhile the leases of etcd may have been converted
+//! with the wrong time, and the source does not send them again.
+//! The sign is that the clock goes back, within a process or between two.
 
 use driftless_core::timing_settings::{wall_clock, went_back};
 
@@ -7,7 +8,7 @@ use crate::pipeline::live_status::LiveStatus;
 use crate::pipeline::open_pipeline::OpenPipeline;
 
 const WAS_AHEAD: &str =
-    "this machine's clock was set back, so the replica may lack items that only seemed expired";
+    "this machine's clock was set back, so items in the replica may have the wrong expiry";
 
 /// Reports a difference whenever the clock has gone back. The engine then repairs the replica.
 pub(crate) async fn watch(route: &OpenPipeline, status: &LiveStatus) -> ! {

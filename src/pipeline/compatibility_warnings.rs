@@ -44,7 +44,7 @@ fn clock(side: &EndpointSummary) -> Option<CheckFinding> {
         .filter(|ahead| ahead.abs() > MAX_CLOCK_SKEW)?;
     let way = if ahead > 0 { "ahead of" } else { "behind" };
     let what = format!(
-        "the server's clock is {} s {way} this machine's; driftless judges expiries by this machine's clock",
+        "the server's clock is {} s {way} this machine's; the times in the history and the status may be wrong",
         ahead.abs()
     );
     Some(CheckFinding::warning(

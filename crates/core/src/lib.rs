@@ -33,6 +33,7 @@ pub mod page_reader;
 pub mod polling_source;
 pub mod row_store;
 pub mod row_transform;
+pub mod server_clocks;
 pub mod sink;
 pub mod source;
 mod steady_clock;

@@ -25,6 +25,7 @@ use crate::errors::{AwsSdkError, DynamoErrorCause, cause, translate_error};
 use crate::options::DynamoOptions;
 use crate::rate_limit::CapacityRateLimiter;
 use crate::request_address::LastRequestAddress;
+use crate::server_clock::ServerClockRecorder;
 use crate::write_budget::WriteCapacityBudget;
 
 /// LIMIT: how long a request is retried while the service is unavailable. It is the default time to connect.
@@ -225,6 +226,7 @@ impl DynamoTableClient {
             let options = self.options();
             let mut config = aws_sdk_dynamodb::config::Builder::from(found)
                 .interceptor(self.0.address.clone())
+                .interceptor(ServerClockRecorder(format!("dynamodb {}", options.table)))
                 .retry_config(RetryConfig::disabled())
                 .timeout_config(timeouts(&self.0.options.timing.limits));
             config.set_endpoint_url(endpoint(

@@ -20,7 +20,7 @@ use driftless_core::backoff::RetryBackoff;
 use driftless_core::conditional_sink::{CommitResponse, LaneCommitSender};
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{Checkpoint, LaneClaim, LaneCommit, LaneRecord, PartitionId};
-use driftless_core::timing_settings::wall_clock;
+use driftless_core::server_clocks::AgreedTime;
 use tokio::time::{Instant, sleep_until};
 
 use crate::checkpoint_records::{
@@ -116,7 +116,8 @@ impl LaneCommitSender for DynamoLaneWriter {
         CommittedPositions { writes, .. }: &CommittedPositions,
     ) -> Result<CommitResponse> {
         let layout = self.access.options().layout;
-        let coalesced = CoalescedItemChanges::of(&commit.changes, layout, wall_clock())?;
+        let coalesced =
+            CoalescedItemChanges::of(&commit.changes, layout, AgreedTime::now().expired_until)?;
         let before = commit
             .number
             .checked_sub(1)

@@ -1,11 +1,13 @@
 //! Reads DynamoDB's clock: every answer of the service contains the time.
 
 use std::sync::Arc;
+use std::time::Instant;
 
 use aws_sdk_dynamodb::config::interceptors::BeforeDeserializationInterceptorContextRef;
 use aws_sdk_dynamodb::config::{ConfigBag, Intercept, RuntimeComponents};
 use aws_sdk_dynamodb::primitives::{DateTime, DateTimeFormat};
 use driftless_core::error::Result;
+use driftless_core::server_clocks::note_server_clock;
 use parking_lot::Mutex;
 
 use crate::connect::DynamoTableClient;
@@ -57,9 +59,38 @@ impl Intercept for ServerClockInterceptor {
         _: &RuntimeComponents,
         _: &mut ConfigBag,
     ) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
-        let date = context.response().headers().get("date");
-        let date = date.and_then(|date| DateTime::from_str(date, DateTimeFormat::HttpDate).ok());
-        *self.0.lock() = date.map(|date| date.secs());
+        *self.0.lock() = response_second(context);
         Ok(())
     }
+}
+
+/// An interceptor that reports the time of each response as the clock of the server with this name.
+#[derive(Debug)]
+pub(crate) struct ServerClockRecorder(pub(crate) String);
+
+impl Intercept for ServerClockRecorder {
+    fn name(&self) -> &'static str {
+        "driftless-clock-recorder"
+    }
+
+    fn read_before_deserialization(
+        &self,
+        context: &BeforeDeserializationInterceptorContextRef<'_>,
+        _: &RuntimeComponents,
+        _: &mut ConfigBag,
+    ) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+        if let Some(second) = response_second(context) {
+            note_server_clock(&self.0, second.saturating_mul(1_000_000), Instant::now());
+        }
+        Ok(())
+    }
+}
+
+fn response_second(context: &BeforeDeserializationInterceptorContextRef<'_>) -> Option<i64> {
+    let date = context.response().headers().get("date")?;
+    Some(
+        DateTime::from_str(date, DateTimeFormat::HttpDate)
+            .ok()?
+            .secs(),
+    )
 }

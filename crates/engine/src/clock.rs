@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use driftless_core::model::UnixMicros;
+use driftless_core::server_clocks::AgreedTime;
 use futures_util::future::BoxFuture;
 
 /// A source of time.
@@ -11,8 +12,13 @@ pub trait Clock: Send + Sync {
     /// Returns the time since a fixed moment of this process. Never goes back.
     fn now(&self) -> Duration;
 
-    /// Returns the wall-clock time. Use it only for expiry and the age of changes.
+    /// Returns the wall-clock time. Use it only for the age of changes.
     fn wall(&self) -> UnixMicros;
+
+    /// Returns the time by which items and events expire.
+    fn agreed(&self) -> AgreedTime {
+        AgreedTime::exactly(self.wall())
+    }
 
     /// Waits for the duration `pause`.
     fn sleep(&self, pause: Duration) -> BoxFuture<'static, ()>;
@@ -35,6 +41,10 @@ impl Clock for RealClock {
 
     fn wall(&self) -> UnixMicros {
         driftless_core::timing_settings::wall_clock()
+    }
+
+    fn agreed(&self) -> AgreedTime {
+        AgreedTime::now()
     }
 
     fn sleep(&self, pause: Duration) -> BoxFuture<'static, ()> {

@@ -8,7 +8,6 @@ use std::sync::Arc;
 use driftless_core::conditional_sink::{CommitResponse, LaneCommitSender};
 use driftless_core::error::{Error, ErrorKind, Result};
 use driftless_core::model::{ChangeOp, Checkpoint, LaneClaim, LaneCommit, PipelineId, shown};
-use driftless_core::timing_settings::wall_clock;
 use etcd_client::{Compare, CompareOp, Error as ClientError, Txn, TxnOp};
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
@@ -98,7 +97,8 @@ impl EtcdLaneWriter {
         positions: &Checkpoint,
     ) -> Result<Option<CommitResponse>> {
         let prefix = &self.prefix;
-        let folded = CoalescedKeyChanges::of(&commit.changes, &prefix.keys, wall_clock())?;
+        let folded =
+            CoalescedKeyChanges::of(&commit.changes, &prefix.keys, prefix.cluster.lease_time())?;
         let leases = prefix.grants.leases(&folded.buckets).await?;
         let mut ops = vec![TxnOp::put(
             self.names.number(),

@@ -15,7 +15,6 @@ use std::time::Duration;
 
 use driftless_core::error::Result;
 use driftless_core::model::UnixMicros;
-use driftless_core::timing_settings::wall_clock;
 use futures_util::stream::{
     StreamExt as _, TryStreamExt as _, {self},
 };
@@ -180,7 +179,7 @@ impl LeaseGrantCache {
     /// unused.
     async fn grant(&self, bucket: ExpiryBucket) -> Result<(ExpiryBucket, i64)> {
         let at = Instant::now();
-        let now = wall_clock();
+        let now = self.cluster.lease_time();
         let seconds = seconds(bucket, now);
         let answer = self
             .cluster

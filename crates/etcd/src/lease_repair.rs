@@ -9,7 +9,6 @@ use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use driftless_core::error::Result;
-use driftless_core::timing_settings::wall_clock;
 use etcd_client::{Compare, CompareOp, LeaseTimeToLiveOptions, PutOptions, Txn, TxnOp};
 use futures_util::stream::{
     StreamExt as _, TryStreamExt as _, {self},
@@ -117,7 +116,7 @@ async fn repair_lease(
         grants.untrack(lease);
         return Ok(0);
     }
-    if wall_clock() / 1_000_000 + left <= bucket + LATE {
+    if cluster.lease_time() / 1_000_000 + left <= bucket + LATE {
         grants.confirm(lease, term);
         return Ok(0);
     }

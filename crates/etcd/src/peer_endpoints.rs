@@ -10,6 +10,8 @@ use std::time::Duration;
 use driftless_core::error::{Error, Result};
 use driftless_core::tls_verification::{CertificateVerifier, TlsVerifyMode, certificates};
 use rustls::crypto::aws_lc_rs;
+use rustls::pki_types::PrivateKeyDer;
+use rustls::pki_types::pem::PemObject as _;
 use tonic::transport::{ClientTlsConfig, Endpoint, Identity};
 
 use crate::options::{EtcdOptions, WATCHES};
@@ -68,6 +70,34 @@ fn settings(options: &EtcdOptions) -> Result<ClientTlsConfig> {
     let certificate = read("tls_cert_file", certificate)?;
     let key = read("tls_key_file", key)?;
     Ok(tls.identity(Identity::from_pem(certificate, key)))
+}
+
+/// Returns the TLS settings for a request to the HTTP API of `peer`: the same trust and identity as for gRPC.
+pub(crate) fn http_tls(
+    options: &EtcdOptions,
+    peer: &str,
+) -> Result<rustls::ClientConfig, Box<dyn std::error::Error + Send + Sync>> {
+    let builder =
+        rustls::ClientConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()))
+            .with_safe_default_protocol_versions()?;
+    if !peer.starts_with("https:") {
+        let no_roots = rustls::RootCertStore::empty();
+        return Ok(builder
+            .with_root_certificates(no_roots)
+            .with_no_client_auth());
+    }
+
+    let builder = builder
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(verifier(options)?));
+    let Some((certificate, key)) = &options.identity else {
+        return Ok(builder.with_no_client_auth());
+    };
+    let chain = certificates("tls_cert_file", &read("tls_cert_file", certificate)?)?;
+    // The parser's error may quote the key.
+    let key = PrivateKeyDer::from_pem_slice(&read("tls_key_file", key)?)
+        .map_err(|_| "tls_key_file holds no private key")?;
+    Ok(builder.with_client_auth_cert(chain, key)?)
 }
 
 fn verifier(options: &EtcdOptions) -> Result<CertificateVerifier> {

@@ -97,11 +97,34 @@ impl EtcdRowReader {
         f(&mut self.guess.lock())
     }
 
+    /// Fails if a cluster is under the prefix with a final slash added or removed, and none is under the prefix itself.
+    /// Teleport does not normalize its prefix, so the two spellings have different keys.
+    async fn refuse_misspelled_prefix(&self) -> Result<()> {
+        let has_cluster = async |prefix: &str| {
+            let name = format!("{prefix}/cluster_configuration/name").into_bytes();
+            let end = [&name[..], b"\0"].concat();
+            // The user may lack the right to read under the other prefix.
+            matches!(self.count(name, end).await, Ok((1.., _)))
+        };
+        let prefix = &self.cluster.options().prefix;
+        let other = prefix
+            .strip_suffix('/')
+            .map_or_else(|| format!("{prefix}/"), str::to_owned);
+        if has_cluster(&other).await && !has_cluster(prefix).await {
+            return Err(Error::refused(format!(
+                "the Teleport cluster is under {other:?}, and not under {prefix:?}; write the prefix exactly as \
+                 `storage.prefix` in teleport.yaml has it"
+            )));
+        }
+        Ok(())
+    }
+
     /// Fails if the layout is Teleport's, and there are keys under the prefix, but none that Teleport could read.
     pub(crate) async fn refuse_foreign_keys(&self) -> Result<()> {
         if self.keys.layout() != DataLayout::Cluster {
             return Ok(());
         }
+        self.refuse_misspelled_prefix().await?;
 
         let end = self.keys.end(b"");
         let mut from = Some(self.keys.first(b""));
@@ -328,7 +351,10 @@ impl EtcdRowReader {
         let (expires, granted) = match ends.get(&row.lease) {
             _ if row.lease == 0 => (None, 0),
             Some(LeaseExpiry::At(at, granted)) => (Some(*at), *granted),
-            Some(LeaseExpiry::Gone) | None => (Some(lease_expiry_reader::imminent_end()), 0),
+            Some(LeaseExpiry::Gone) | None => (
+                Some(lease_expiry_reader::imminent_end(self.cluster.lease_time())),
+                0,
+            ),
         };
         row_body::begin(expires, row.mod_revision, granted, out);
         Ok(self.keys.value(&row.value, out))

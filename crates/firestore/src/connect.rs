@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use driftless_core::error::{Error, ErrorKind, Result, root_cause};
 use driftless_core::model::UnixMicros;
+use driftless_core::server_clocks::note_server_clock;
 use futures_util::Stream;
 use google_cloud_auth::credentials::{self, AccessTokenCredentials};
 use prost_types::Timestamp;
@@ -110,6 +111,7 @@ impl FirestoreCollectionClient {
             mask: None,
             consistency_selector,
         };
+        let asked = std::time::Instant::now();
         let mut answers = self
             .call(READ, request, |mut api, request| async move {
                 api.batch_get_documents(request).await
@@ -123,6 +125,9 @@ impl FirestoreCollectionClient {
             {
                 found.push(document);
             }
+        }
+        if let (None, Some(now)) = (at, read_time) {
+            note_server_clock(&self.database(), now, asked);
         }
         if answered == count {
             Ok((found, read_time))

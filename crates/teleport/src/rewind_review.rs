@@ -80,8 +80,13 @@ pub struct RewindComparison {
     users: BTreeMap<String, Vec<String>>,
     /// The earlier roles that may remove locks.
     admin_roles: BTreeSet<String>,
+    /// The keys of the earlier revocations that have not expired.
+    lasting: BTreeSet<Vec<u8>>,
     /// The later items that may be kept.
     candidates: BTreeMap<Vec<u8>, BackendItem>,
+    /// The later revocations that have expired by this machine's clock. That clock may be wrong, so they are written
+    /// with their expiry, but not reported.
+    lapsed: BTreeMap<Vec<u8>, BackendItem>,
     bots: BTreeSet<String>,
     /// Whether the backend was reinstalled since.
     is_other_cluster: bool,
@@ -122,6 +127,11 @@ impl RewindComparison {
             _ => {}
         }
 
+        if access(row.key) == Some(AccessEffect::Revokes)
+            && !matches!(codec.expired(row, now), Ok(true))
+        {
+            self.lasting.insert(row.key.to_vec());
+        }
         let grants =
             access(row.key) == Some(AccessEffect::Grants) || factor_owner(row.key).is_some();
         if grants && !matches!(codec.expired(row, now), Ok(true)) {
@@ -160,6 +170,13 @@ impl RewindComparison {
         };
         self.later_version = version(row.key, &item.value).or(self.later_version.take());
         if item.expired(now) {
+            let is_revocation = resource_at(row.key).is_some_and(|found| {
+                found.kind.access == Some(AccessEffect::Revokes)
+                    && resource(&item.value)["kind"] == found.kind_name
+            });
+            if is_revocation {
+                self.lapsed.insert(row.key.to_vec(), item);
+            }
             return;
         }
         if vital_items::is_watched(row.key) {
@@ -281,6 +298,15 @@ impl RewindComparison {
                 review.kept.insert(key.clone(), item.clone());
             } else {
                 found.dropped.push(name(key, false));
+            }
+        }
+
+        if !choices.exact && choices.locks != Some(RewindVersionChoice::Earlier) {
+            for (key, item) in self.lapsed {
+                // A version that has not expired outlasts this one.
+                if !self.lasting.contains(&key) {
+                    review.kept.entry(key).or_insert(item);
+                }
             }
         }
 

@@ -6,6 +6,8 @@ use driftless_testkit::program::{RunningProgram, TestSite};
 use driftless_testkit::teleport::{SqliteDb, TeleportItem, assert_same, items, now_us, uuid};
 use driftless_testkit::until::PATIENCE;
 
+use crate::support::cluster::cluster_items;
+use crate::support::destination::TestDestination;
 use crate::support::finished_journal::{rfc3339, snapshots};
 use crate::support::history::proven_now;
 use crate::support::output::assert_says;
@@ -78,18 +80,83 @@ fn a_short_step_drops_no_expiring_item() {
 
 #[test]
 #[ignore = "make test-long"]
-fn items_that_a_start_in_the_future_dropped_come_back() {
-    let site = site("clock-repair");
+fn a_clock_that_is_ahead_drops_no_item_of_a_replica_or_a_restore() {
+    let site = site("clock-ahead");
     let source = SqliteDb::create(site.folder().join("src"), &items(20));
     let replica = route(&site, &source.yaml(), "dst");
     source.put(&expiring(1));
     set_clock(&site, "+2h");
-    start(&site, 1).kill();
-    let is_equal = || source.dump(now_us()) == replica.dump(now_us());
-    assert!(!is_equal());
-    set_clock(&site, "+0");
-    let _program = start(&site, 1);
-    site.wait("the item is back", PATIENCE, is_equal);
+    let program = start(&site, 1);
+    source.put(&expiring(2));
+    site.until_caught_up(PATIENCE);
+    assert_same(&source.dump(now_us()), &replica.dump(now_us()));
+    let end = proven_now(&site);
+    assert!(program.stop(PATIENCE).success());
+
+    replica.delete(&expiring(1).key);
+    assert_says(&site.run("verify", &[]), 4, &["1 missing"]);
+
+    let restored = route(&site, &source.yaml(), "restored");
+    site.done("restore", &["--at", &end]);
+    assert_same(&source.dump(now_us()), &restored.dump(now_us()));
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn a_clock_that_is_ahead_drops_no_item_in_any_server() {
+    let sinks = [
+        TestDestination::postgresql("ahead"),
+        TestDestination::etcd("ahead"),
+        TestDestination::dynamodb("ahead"),
+    ];
+    for sink in sinks {
+        let site = site("clock-servers");
+        let expired = TeleportItem {
+            expires: Some((now_us() - 60_000_000) * 1_000),
+            ..expiring(2)
+        };
+        let source = SqliteDb::create(site.folder().join("src"), &[expiring(1), expired]);
+        site.configure(&format!("src: {}\ndst: {}\n", source.yaml(), sink.yaml()));
+        set_clock(&site, "+2h");
+
+        // The server's clock tells the two items apart.
+        assert_eq!(site.done("clone", &[])["skipped_expired"], 1);
+        assert!(sink.has(&expiring(1).key), "{}", sink.yaml());
+        set_clock(&site, "+0");
+        assert_eq!(site.done("verify", &[])["equal"], true);
+    }
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn a_clock_that_is_ahead_drops_no_later_lock_in_a_rewind() {
+    let site = site("clock-rewind");
+    let source = SqliteDb::create(site.folder().join("src"), &cluster_items());
+    let replica = route(&site, &source.yaml(), "dst");
+    let program = start(&site, 1);
+    let at = proven_now(&site);
+    source.put(&TeleportItem {
+        key: "/locks/intruder".into(),
+        value: Some(br#"{"kind":"lock"}"#.to_vec()),
+        ..expiring(1)
+    });
+    site.until_caught_up(PATIENCE);
+    assert!(program.stop(PATIENCE).success());
+
+    set_clock(&site, "+2h");
+    site.done("promote", &["--at", &at]);
+    assert_same(&source.dump(now_us()), &replica.dump(now_us()));
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn a_clock_that_is_behind_shortens_no_lease() {
+    let site = site("clock-behind");
+    let source = EtcdDb::create(etcd::source(), "behind", &[expiring(1)]);
+    let replica = route(&site, &source.yaml(), "dst");
+    set_clock(&site, "-6h");
+    site.done("clone", &[]);
+    assert_near(&source.dump(), &lines(&replica.dump(now_us())), true);
 }
 
 #[test]

@@ -126,7 +126,11 @@ fn route(name: &str, source: &RouteSide, [cloned, followed]: &[RouteSide; 2]) {
     let seconds = begun.elapsed().as_secs_f64();
     assert_eq!(done["event"], "done");
     source.assert_in(cloned);
-    let expected = source.count(cloned);
+    let expected = match (source, cloned) {
+        // No server's clock confirms that an item has expired, so all are copied.
+        (RouteSide::Sqlite(db), RouteSide::Sqlite(_)) => db.dump(0).len(),
+        _ => source.count(cloned),
+    };
     assert_eq!(done["items"].as_u64(), Some(expected as u64), "{done}");
     assert_eq!(site.done("verify", &[])["equal"], true);
     // A second copy into the same destination belongs to the same stream, and changes nothing.

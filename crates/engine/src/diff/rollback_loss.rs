@@ -123,7 +123,7 @@ impl RollbackLoss {
         page: &ChangeBatch,
         from_sink: bool,
     ) -> Result<()> {
-        let now = pipeline.clock.wall();
+        let now = pipeline.clock.agreed().expired_until;
         let mut lasting = Vec::new();
         for row in page.rows() {
             let is_at_risk = self

@@ -225,7 +225,7 @@ pub async fn verify(sides: &ComparedStores, show: usize) -> Result<ComparisonRes
             log,
             &*sides.source_store,
             &*sides.sink_store,
-            sides.clock.wall(),
+            sides.clock.agreed().earliest,
         );
         verdict.kept_removed += Box::pin(counting).await?;
     }
@@ -305,7 +305,7 @@ async fn compare_part(
             &mut source,
             &mut sink,
             sides.converter.as_ref(),
-            sides.clock.wall(),
+            sides.clock.agreed().expired_until,
         )? {
             match finished {
                 MergeJoinFinishedPage::Source(page) => {
@@ -381,7 +381,7 @@ async fn suspects_of_source(
             &asked,
             &held,
             sides.converter.as_ref(),
-            sides.clock.wall(),
+            sides.clock.agreed().expired_until,
         )?;
         // Skip extra rows: the scan of the sink finds them, and they must not count twice.
         suspects.extend(
@@ -414,7 +414,7 @@ async fn suspects_of_sink(
             &asked,
             &held,
             sides.converter.as_ref(),
-            sides.clock.wall(),
+            sides.clock.agreed().expired_until,
         )?;
         // An expired row counts as absent on both sides.
         let extras = found.into_iter().filter(|(_, expired)| !expired);
@@ -541,12 +541,13 @@ async fn check_once(
                 ];
                 let log = sides.append_only.as_deref().filter(|log| log.covers(table));
                 let is_protected = || {
-                    log.zip(both[1])
-                        .is_some_and(|(log, event)| log.protects(table, event, sides.clock.wall()))
+                    log.zip(both[1]).is_some_and(|(log, event)| {
+                        log.protects(table, event, sides.clock.agreed().earliest)
+                    })
                 };
                 match judge_key(
                     sides.converter.as_ref(),
-                    sides.clock.wall(),
+                    sides.clock.agreed().expired_until,
                     suspect,
                     both,
                     verdict.live,

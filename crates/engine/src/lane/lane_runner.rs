@@ -160,6 +160,7 @@ impl LaneRunner {
                 return Ok(LaneStepResult::Worked);
             }
         }
+        self.lane.expired_until = self.clock.agreed().expired_until;
         let action = self.lane.next(self.clock.now(), self.clock.wall())?;
         self.report
             .left_out(&std::mem::take(&mut self.lane.left_out));
@@ -274,7 +275,8 @@ impl LaneRunner {
             self.wait_for_answer(unsent, false).await?;
         }
 
-        let allowed = Box::pin(filter.apply(changes, fills_empty_sink, self.clock.wall()));
+        let allowed =
+            Box::pin(filter.apply(changes, fills_empty_sink, self.clock.agreed().earliest));
         let allowed =
             self.report
                 .status

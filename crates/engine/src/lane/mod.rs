@@ -109,6 +109,8 @@ pub struct LaneStateMachine {
     periods: TaskPeriods,
     /// Whether it commits even without news, to show that its owner is alive. One such lane is enough for a pipeline.
     pub(crate) shows_life: bool,
+    /// A put of an item that has expired by this time becomes a delete. The runner keeps it current.
+    pub(crate) expired_until: UnixMicros,
 }
 
 struct InFlightLaneCommit {
@@ -128,6 +130,7 @@ impl LaneStateMachine {
         Self {
             periods,
             shows_life: true,
+            expired_until: 0,
             limits,
             converter,
             reached: record.checkpoint.clone(),
@@ -207,18 +210,18 @@ impl LaneStateMachine {
         }
         self.collect(now)?;
         match self.cut {
-            Some(CommitBoundaryReason::Stage) => self.stage(wall),
+            Some(CommitBoundaryReason::Stage) => self.stage(),
             Some(CommitBoundaryReason::Commit | CommitBoundaryReason::BeforeOpen) => {
-                self.commit(now, wall)
+                self.commit(now)
             }
             None if self.coalescer.len() > 0 => {
                 match self.wait_deadline(wall).filter(|until| now < *until) {
                     Some(until) => Ok(LaneAction::Wait(until)),
-                    None if self.mid_transaction && self.limits.stage => self.stage(wall),
-                    None => self.commit(now, wall),
+                    None if self.mid_transaction && self.limits.stage => self.stage(),
+                    None => self.commit(now),
                 }
             }
-            None => self.idle(now, wall),
+            None => self.idle(now),
         }
     }
 
@@ -236,8 +239,8 @@ impl LaneStateMachine {
         waits.then(|| latest.min(self.last_share_at + NEXT_CHANGE_WAIT))
     }
 
-    fn stage(&mut self, wall: UnixMicros) -> Result<LaneAction> {
-        let changes = Arc::new(self.changes(wall)?);
+    fn stage(&mut self) -> Result<LaneAction> {
+        let changes = Arc::new(self.changes()?);
         self.staged = true;
         Ok(LaneAction::Stage(changes))
     }
@@ -302,7 +305,7 @@ impl LaneStateMachine {
         Some(self.send(ChangeSelection::default(), forget, upto, now))
     }
 
-    fn idle(&mut self, now: Duration, wall: UnixMicros) -> Result<LaneAction> {
+    fn idle(&mut self, now: Duration) -> Result<LaneAction> {
         let flush = std::mem::take(&mut self.flush);
         if self.staged {
             // The rest of an open transaction is still to come.
@@ -316,7 +319,7 @@ impl LaneStateMachine {
         if self.upto.is_empty() {
             self.held_since = None;
             return if sign_of_life <= now && self.in_flight.is_empty() {
-                self.commit(now, wall)
+                self.commit(now)
             } else {
                 Ok(LaneAction::Wait(sign_of_life))
             };
@@ -325,18 +328,18 @@ impl LaneStateMachine {
         let due =
             (*self.held_since.get_or_insert(now) + self.periods.position_delay()).min(sign_of_life);
         if flush || due <= now {
-            self.commit(now, wall)
+            self.commit(now)
         } else {
             Ok(LaneAction::Wait(due))
         }
     }
 
-    fn commit(&mut self, now: Duration, wall: UnixMicros) -> Result<LaneAction> {
+    fn commit(&mut self, now: Duration) -> Result<LaneAction> {
         assert!(
             !(self.mid_transaction && self.limits.stage),
             "a commit never ends within a source transaction if the destination can stage it"
         );
-        let changes = self.changes(wall)?;
+        let changes = self.changes()?;
         let upto = std::mem::take(&mut self.upto);
         Ok(self.send(changes, Vec::new(), upto, now))
     }
@@ -368,7 +371,7 @@ impl LaneStateMachine {
     }
 
     /// Returns the collected changes, in the sink's encoding.
-    fn changes(&mut self, wall: UnixMicros) -> Result<ChangeSelection> {
+    fn changes(&mut self) -> Result<ChangeSelection> {
         let mut changes = self.coalescer.finish();
         self.cut = None;
         self.first_share_at = None;
@@ -382,7 +385,9 @@ impl LaneStateMachine {
             }
             self.scratch.clear();
             let name = || shown(&row.table.name, row.key);
-            let verdict = self.converter.translate(row, wall, &mut self.scratch);
+            let verdict = self
+                .converter
+                .translate(row, self.expired_until, &mut self.scratch);
             match verdict.map_err(|error| error.during(format!("copy {}", name())))? {
                 RowConversionResult::LeaveOut(why) => {
                     self.left_out.push((why, name()));

@@ -148,7 +148,7 @@ impl<'a> ResyncComparer<'a> {
         let Some(filter) = AppendOnlyFilter::of(self.pipeline) else {
             return Ok(());
         };
-        Box::pin(filter.report_missing(&*self.source, self.pipeline.clock.wall())).await
+        Box::pin(filter.report_missing(&*self.source, self.pipeline.clock.agreed().earliest)).await
     }
 
     /// Walks over the source and writes the rows that the sink lacks or has with other contents. If `id` is given, the
@@ -307,7 +307,7 @@ impl<'a> ResyncComparer<'a> {
                 &asked,
                 &held,
                 converter,
-                self.pipeline.clock.wall(),
+                self.pipeline.clock.agreed().expired_until,
             )?;
             if let Some(keep) = &self.pipeline.replaced {
                 let there = row_comparison::by_key(&held);
@@ -318,7 +318,7 @@ impl<'a> ResyncComparer<'a> {
             }
             if let Some(log) = &self.pipeline.append_only {
                 let there = row_comparison::by_key(&held);
-                let now = self.pipeline.clock.wall();
+                let now = self.pipeline.clock.agreed().earliest;
                 let is_protected = |index: &usize| {
                     there
                         .get(page.key(*index))
@@ -375,7 +375,7 @@ impl<'a> ResyncComparer<'a> {
                 &asked,
                 &held,
                 converter,
-                self.pipeline.clock.wall(),
+                self.pipeline.clock.agreed().expired_until,
             )?);
         }
         self.common.add(&page, converter, true)?;

@@ -57,7 +57,7 @@ impl RowSampleComparison {
             while let Some((asked, rows)) = others.next().await? {
                 let all: Vec<usize> = (0..rows.len()).collect();
                 let converter = pipeline.converter.as_ref();
-                let now = pipeline.clock.wall();
+                let now = pipeline.clock.agreed().earliest;
                 there += rows.len();
                 let extras = row_comparison::extras(&page, &asked, &rows, converter, now)?;
                 found.expired += extras.iter().filter(|(_, is_expired)| *is_expired).count();

@@ -15,7 +15,6 @@ use std::time::Duration;
 use driftless_core::backoff::RetryBackoff;
 use driftless_core::error::{ErrorKind, Result};
 use driftless_core::model::UnixMicros;
-use driftless_core::timing_settings::wall_clock;
 use etcd_client::LeaseTimeToLiveOptions;
 use futures_util::stream::{
     StreamExt as _, TryStreamExt as _, {self},
@@ -174,7 +173,7 @@ impl LeaseExpiryReader {
         let ends = if left < 0 {
             LeaseExpiry::Gone
         } else {
-            LeaseExpiry::At(end(wall_clock(), left), granted)
+            LeaseExpiry::At(end(self.0.lease_time(), left), granted)
         };
         let mut known = cache.known.lock();
         let ends = stable_end(known.get(&lease).map(|known| known.ends), ends);
@@ -218,8 +217,8 @@ fn end(now: UnixMicros, left: i64) -> UnixMicros {
 }
 
 /// Returns the expiry time for a key whose lease has ended, but which etcd has not deleted yet: a few seconds from now.
-pub(crate) fn imminent_end() -> UnixMicros {
-    end(wall_clock(), 0)
+pub(crate) fn imminent_end(now: UnixMicros) -> UnixMicros {
+    end(now, 0)
 }
 
 /// Chooses between the cached end of a lease (`known`) and the end that etcd has just reported (`asked`). Keeps the

@@ -8,6 +8,7 @@
 //! sends any other request only once, and its caller decides what a lost answer means.
 
 pub(crate) mod lease_expiry_reader;
+mod server_clock;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -221,7 +222,16 @@ impl EtcdCluster {
             let Some(endpoint) = endpoints.get(index) else {
                 continue;
             };
-            let connected = self.connect_peer(endpoint, user.as_ref()).await;
+            let clock = async {
+                Box::pin(server_clock::read(
+                    self.options(),
+                    &self.options().peers[index],
+                ))
+                .await;
+                Ok(())
+            };
+            let connected = tokio::try_join!(self.connect_peer(endpoint, user.as_ref()), clock)
+                .map(|(live, ())| live);
             others.extend(
                 connected
                     .iter()

@@ -11,7 +11,6 @@ use std::time::Duration;
 
 use driftless_core::error::{ErrorKind, Result};
 use driftless_core::source::BoxedFuture;
-use driftless_core::timing_settings::wall_clock;
 use etcd_client::proto::PbKeyValue;
 use futures_util::future::join_all;
 use tokio::time::Instant;
@@ -237,7 +236,7 @@ impl LeaseRefresher {
         cursor: i64,
     ) -> Result<Option<LeaseRefreshedRows>> {
         let now = Instant::now();
-        let wall = wall_clock();
+        let wall = self.reader.cluster.lease_time();
         match found {
             Ok(LeaseRefreshResult::Asked(answers)) => {
                 for (lease, listed, info) in answers {

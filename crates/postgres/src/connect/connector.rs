@@ -275,7 +275,11 @@ impl PostgresConnector {
             .await
             .map_err(|error| errors::lost(&error, PREPARE))?;
         let sql = assign_in_process(&settings, pid);
-        let assigning = async { client.first_row(&sql, &[]).await.map_err(failed) };
+        let assigning = async {
+            let clock = super::server_clock::read(&client, self.0.info.targets[0].to_string());
+            let (row, ()) = tokio::try_join!(client.first_row(&sql, &[]), clock).map_err(failed)?;
+            Ok(row)
+        };
         if let Some(row) = self.in_login_time(Box::pin(assigning)).await? {
             return Ok(ConfiguredSession {
                 client,

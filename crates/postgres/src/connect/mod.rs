@@ -17,6 +17,7 @@ mod login_handshake;
 mod passfile;
 mod pooler_detection;
 mod replication_connection;
+mod server_clock;
 mod server_stream;
 mod service_file;
 mod tls;

@@ -81,7 +81,7 @@ impl RowTransform for AuditSourceTransform {
         let Some(conversion) = &self.conversion else {
             return Ok(());
         };
-        let now = driftless_core::timing_settings::wall_clock();
+        let now = driftless_core::server_clocks::AgreedTime::now().earliest;
         batch.edit(|row, draft| conversion.edit(row, now, draft))
     }
 
