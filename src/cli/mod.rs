@@ -418,9 +418,16 @@ fn load_to_write(
         takeover,
         ..Overrides::default()
     };
+    let config = load_sides(sides)?;
+    if let (Some(src), Some(dst)) = (&sides.src, &sides.dst) {
+        let explained = config::uri_config::explain_layout(&config, src, dst);
+        for line in block_on(Box::pin(explained))? {
+            result_printer::tell(&line);
+        }
+    }
     Ok(Config {
         permissions,
-        ..load_sides(sides)?
+        ..config
     })
 }
 

@@ -32,11 +32,16 @@ pub(crate) async fn between(src: &str, dst: &str) -> Result<Config> {
     let state_dir = state_dir()?;
 
     // A source that is lost or wiped would no longer be recognised.
-    let remembered = StateDir::new(&state_dir, &name).state().copied_dataset;
-    let dataset = match src.dataset()?.or(dst.dataset()?).or(remembered) {
-        Some(dataset) => dataset,
-        None => Box::pin(recognise(&src)).await?,
+    let local = StateDir::new(&state_dir, &name);
+    let remembered = local.state().copied_dataset;
+    let (src, dataset) = match (src.dataset()?.or(dst.dataset()?), remembered) {
+        (None | Some(DatasetKind::Cluster), Some(DatasetKind::Cluster)) => {
+            (spelling_among(src, &local.sides())?, DatasetKind::Cluster)
+        }
+        (Some(dataset), _) | (None, Some(dataset)) => (src, dataset),
+        (None, None) => Box::pin(recognise(src)).await?,
     };
+    let dst = dst.spelled_like(&src);
 
     let tree = pipeline_keys(name, &src, &dst, dataset)?;
     let config = read_tree(
@@ -70,41 +75,120 @@ pub(super) fn pipeline_keys(
 /// As [`between`].
 pub(crate) async fn reader_of(src: &str) -> Result<AnyPipeline> {
     let src = UriEndpoint::parse(src).map_err(|error| error.during("read SRC"))?;
-    let dataset = match src.dataset()? {
-        Some(dataset) => dataset,
-        None => Box::pin(recognise(&src)).await?,
+    let (src, dataset) = match src.dataset()? {
+        Some(dataset) => (src, dataset),
+        None => Box::pin(recognise(src)).await?,
     };
     reader(&src, dataset)
 }
 
+/// Returns sentences that say which layout [`between`] has chosen for `config`, and what that leaves out. Returns none
+/// if a URI names the layout, or if the backend has no other.
+///
+/// # Errors
+/// Config, for a wrong URI.
+pub(crate) async fn explain_layout(config: &Config, src: &str, dst: &str) -> Result<Vec<String>> {
+    let src = UriEndpoint::parse(src)?;
+    let is_named = src
+        .dataset()?
+        .or(UriEndpoint::parse(dst)?.dataset()?)
+        .is_some();
+    let Some(pipeline) = config.pipelines.first().filter(|_| !is_named) else {
+        return Ok(Vec::new());
+    };
+    let backend = pipeline.src.registration();
+    if backend.raw.is_none() {
+        return Ok(Vec::new());
+    }
+    let from = config.open_source(pipeline)?.place;
+    if pipeline.src.dataset() != DatasetKind::Cluster {
+        return Ok(vec![format!(
+            "Layout raw: {from} is copied byte for byte, without a brake. If it holds a Teleport cluster, add \
+             #layout=teleport to SRC."
+        )]);
+    }
+
+    let to = config.open_sink(pipeline)?.place;
+    let mut lines = vec![format!(
+        "Layout teleport: {from} holds a Teleport cluster, and only its items are copied to {to}. To copy everything \
+         byte for byte, add #layout=raw to SRC."
+    )];
+    if backend.backend.0 == "postgresql" {
+        // The command itself reports a source that does not answer.
+        let listing = tokio::time::timeout(config.timing.limits.facts, other_tables(&src));
+        if let Ok(Ok(left_out)) = Box::pin(listing).await {
+            lines.extend(left_out);
+        }
+    }
+    Ok(lines)
+}
+
+/// Returns a sentence for each table that a cluster's database has beside Teleport's own state.
+async fn other_tables(src: &UriEndpoint) -> Result<Vec<String>> {
+    let pipeline = reader(src, DatasetKind::Raw)?;
+    let source = empty()?.open_source(&pipeline)?;
+    let found = tokio::try_join!(source.store.tables(), source.inspector.unseen(true));
+    pipeline.src.close_idle();
+
+    let (tables, uncopyable) = found?;
+    let is_teleports = |name: &str| name.ends_with(".kv") || name.ends_with(".backend_version");
+    let others = tables
+        .iter()
+        .filter(|table| !table.is_pseudo() && !is_teleports(&table.name))
+        .map(|table| format!("table {} is not copied", table.name));
+    let all = others.chain(uncopyable.into_iter().map(|data| data.what));
+    Ok(all.map(|what| format!("  {what}")).collect())
+}
+
+/// Returns the spelling of `src` that an earlier `run` has saved among its `sides`.
+fn spelling_among(src: UriEndpoint, sides: &str) -> Result<UriEndpoint> {
+    for spelling in src.spellings() {
+        let pipeline = reader(&spelling, DatasetKind::Cluster)?;
+        let place = empty()?.open_source(&pipeline)?.place;
+        if sides.lines().any(|side| side == place) {
+            return Ok(spelling);
+        }
+    }
+    Ok(src)
+}
+
+/// Finds out what a source holds. For a cluster, returns the spelling of the URI that leads to it.
+async fn recognise(src: UriEndpoint) -> Result<(UriEndpoint, DatasetKind)> {
+    for spelling in src.spellings() {
+        if is_cluster(&spelling).await? {
+            return Ok((spelling, DatasetKind::Cluster));
+        }
+    }
+    Ok((src, DatasetKind::Raw))
+}
+
 /// Asks a source whether it is a Teleport cluster's state. Changes nothing.
-async fn recognise(src: &UriEndpoint) -> Result<DatasetKind> {
+async fn is_cluster(src: &UriEndpoint) -> Result<bool> {
     let pipeline = reader(src, DatasetKind::Cluster)?;
     let backend = pipeline.src.registration();
     if backend.raw.is_none() {
-        return Ok(DatasetKind::Cluster);
+        return Ok(true);
     }
 
     let store = empty()?.open_source(&pipeline)?.store;
-    let is_cluster = match store.tables().await {
-        // Any other reason for a refusal shows again at the next request.
-        Err(error) if matches!(error.kind(), ErrorKind::Config | ErrorKind::Refused) => false,
-        Err(error) => return Err(error),
+    let found: Result<bool> = async {
+        store.tables().await?;
         // etcd has no tables, whose shape would tell.
-        Ok(_) if backend.backend.0 == "etcd" => {
-            let codec = registry::codec(&*pipeline.src)?;
-            let contents = cluster_summary::read_authorities(&*store, &*codec).await?;
-            !contents.authorities.is_empty() || !contents.cluster.is_empty()
+        if backend.backend.0 != "etcd" {
+            return Ok(true);
         }
-        Ok(_) => true,
-    };
+        let codec = registry::codec(&*pipeline.src)?;
+        let contents = cluster_summary::read_authorities(&*store, &*codec).await?;
+        Ok(!contents.authorities.is_empty() || !contents.cluster.is_empty())
+    }
+    .await;
     pipeline.src.close_idle();
 
-    Ok(if is_cluster {
-        DatasetKind::Cluster
-    } else {
-        DatasetKind::Raw
-    })
+    match found {
+        // Any other reason for a refusal shows again at the next request.
+        Err(error) if matches!(error.kind(), ErrorKind::Config | ErrorKind::Refused) => Ok(false),
+        found => found,
+    }
 }
 
 fn reader(src: &UriEndpoint, dataset: DatasetKind) -> Result<AnyPipeline> {

@@ -318,3 +318,61 @@ fn a_cluster_without_a_file_fails_over_and_back() {
         cluster_items().len()
     );
 }
+
+#[test]
+fn a_cluster_in_etcd_is_recognised_with_and_without_a_final_slash() {
+    let laptop = Laptop::new("uris-slash");
+    let [source, sink] = [etcd::source(), etcd::sink()];
+    let items = cluster_items();
+    for (stored, written) in [("", "/"), ("/", "")] {
+        let bare = etcd::prefix("slash").trim_end_matches('/').to_owned();
+        let [prefix, misspelled] = [stored, written].map(|end| format!("{bare}{end}"));
+        for item in &items {
+            let value = etcd::base64(item.value.as_deref().unwrap());
+            source.put(&format!("{prefix}{}", item.key), &value);
+        }
+        let [from, to] = [source, sink].map(|server| etcd_uri(server, &misspelled));
+        let sides = [&*from, &*to];
+        let named = format!("{from}#layout=teleport");
+        laptop.says(
+            "clone",
+            &[&named, &to],
+            2,
+            &["the Teleport cluster is under"],
+        );
+
+        let running = laptop.mirror(&sides);
+        laptop.shows(&running, "Layout teleport");
+        source.ctl(&["del", "--prefix", &bare]);
+        laptop.0.wait("the brake holds", PATIENCE, || {
+            let status = laptop.0.run_alone("status", &sides);
+            status.stdout.contains("Replication is paused")
+        });
+        running.kill();
+
+        // The wiped source no longer shows the spelling.
+        laptop.says("promote --source-lost", &sides, 0, &[]);
+        for item in &items {
+            let key = format!("{prefix}{}", item.key);
+            assert_ne!(sink.ctl(&["get", &key]).trim(), "", "{key}");
+        }
+    }
+}
+
+#[test]
+fn the_tables_beside_a_cluster_are_named_as_left_out() {
+    let laptop = Laptop::new("uris-beside");
+    let source = PgDb::create(postgres::primary(), "beside", &cluster_items());
+    source.run("create table orders (id int primary key); create table keyless (line text)");
+    let sink = PgDb::empty(postgres::secondary(), "beside");
+
+    let says = [
+        "Layout teleport",
+        "#layout=raw",
+        "public.orders is not copied",
+        "public.keyless is not copied",
+    ];
+    let done = laptop.0.run_alone("clone", &[&source.url(), &sink.url()]);
+    assert_says(&done, 0, &says);
+    assert!(!done.stderr.contains("public.kv"), "{}", done.stderr);
+}

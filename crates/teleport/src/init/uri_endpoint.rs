@@ -22,9 +22,12 @@ const ADDRESS: [&str; 7] = [
 ];
 
 /// One side of a pipeline that has no file. It may hold a password.
+#[derive(Clone)]
 pub struct UriEndpoint {
     text: String,
     uri: StoreUri,
+    /// The etcd prefix of a cluster, if the URI spells it otherwise.
+    cluster_prefix: Option<String>,
 }
 
 impl UriEndpoint {
@@ -37,6 +40,7 @@ impl UriEndpoint {
         let side = Self {
             text: text.to_owned(),
             uri: StoreUri::parse(text)?,
+            cluster_prefix: None,
         };
 
         let options = side.uri.options();
@@ -68,6 +72,39 @@ impl UriEndpoint {
         }
     }
 
+    /// Returns the sides that the URI may mean if it leads to a cluster, the literal one first. Teleport's etcd prefix
+    /// may end in a slash or not, and its keys differ accordingly.
+    pub fn spellings(&self) -> Vec<Self> {
+        let mut all = vec![self.clone()];
+        if let Ok(StoreDescription::Etcd(keys)) = store_of(&self.text, DatasetKind::Cluster) {
+            let literal = keys.str("prefix").unwrap_or_default();
+            let bare = match literal.trim_end_matches('/') {
+                "" => "/teleport",
+                bare => bare,
+            };
+            let others = [bare.to_owned(), format!("{bare}/")].into_iter();
+            all.extend(
+                others
+                    .filter(|prefix| prefix != literal)
+                    .map(|prefix| Self {
+                        cluster_prefix: Some(prefix),
+                        ..self.clone()
+                    }),
+            );
+        }
+        all
+    }
+
+    /// Returns this destination with the prefix of the cluster at `src`, if both URIs have the same path. A standby
+    /// finds its items only under the exact prefix.
+    #[must_use]
+    pub fn spelled_like(mut self, src: &Self) -> Self {
+        if self.backend() == src.backend() && self.uri.path == src.uri.path {
+            self.cluster_prefix.clone_from(&src.cluster_prefix);
+        }
+        self
+    }
+
     /// Returns a name for the pipeline between two sides. It stays the same if a password or an option changes.
     pub fn pipeline_name(src: &Self, dst: &Self) -> String {
         let both = format!("{} {}", src.address(), dst.address());
@@ -97,6 +134,9 @@ impl UriEndpoint {
     pub fn keys(&self, side: PipelineSide, dataset: DatasetKind) -> Result<YamlNode> {
         let store = store_of(&self.text, dataset)?;
         let mut keys = side_keys(&store, dataset);
+        if let Some(prefix) = &self.cluster_prefix {
+            keys = keys.set_text("prefix", prefix.clone());
+        }
 
         match (&store, dataset, side) {
             (StoreDescription::Postgres(_), DatasetKind::Raw, PipelineSide::Source) => {
