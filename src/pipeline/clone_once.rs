@@ -5,9 +5,11 @@ use std::time::Instant;
 
 use driftless_core::endpoint::SchemaSyncScope;
 use driftless_core::error::{ErrorKind, Result};
+use driftless_core::model::PipelineRecord;
 use driftless_core::telemetry::wait_registry::{of_pipeline, waiting};
 use driftless_engine::phase::copy_once;
 use driftless_engine::pipeline::EnginePipeline as Work;
+use driftless_engine::write_admission::{Overrides, WriteRefusal, admit};
 use tokio_util::sync::CancellationToken;
 
 use crate::config::{Config, PipelineConfig};
@@ -30,6 +32,26 @@ pub(crate) async fn once(
     work.run_once().await
 }
 
+/// Fails if an auth server has run on the replica with this `record`, however long ago it stopped.
+async fn refuse_used_copy(
+    route: &OpenPipeline,
+    record: Option<&PipelineRecord>,
+    permissions: Overrides,
+) -> Result<()> {
+    let (Some(servers), Some(record)) = (route.heartbeats(), record) else {
+        return Ok(());
+    };
+    let fact = servers
+        .stopped_server(record)
+        .await?
+        .map(WriteRefusal::UsedCopy);
+    admit(
+        &format!("update the replica of {}", route.id),
+        fact,
+        permissions,
+    )
+}
+
 /// Copies one pipeline. Returns `None` if told to stop before the end. The next `clone` then continues this copy.
 ///
 /// # Errors
@@ -47,22 +69,25 @@ pub(crate) async fn copy(
     let connect = async {
         let sides = waiting("the source and the destination to answer", route.connect());
         of_pipeline(pipeline.name.as_str().into(), sides).await?;
-        if crate::pipeline::progress_probe::inspect(&route)
-            .await?
-            .is_none()
-        {
+        let record = crate::pipeline::progress_probe::inspect(&route).await?;
+        if record.is_none() {
             route.local.forget_complete();
         }
         route.warn_of_unseen().await;
         compatibility::warn(&route, Vec::new()).await;
-        Result::Ok(())
+        Result::Ok(record)
     };
-    tokio::select! {
+    let record = tokio::select! {
         connected = Box::pin(connect) => connected?,
         () = stop.cancelled() => return Ok(None),
-    }
+    };
     let owner = ownership.owner().clone();
     let work = pipeline_builder::pipeline(&route, config, owner, status, stop.clone());
+    let unused = refuse_used_copy(&route, record.as_ref(), work.settings.permissions);
+    match stop.run_until_cancelled(Box::pin(unused)).await {
+        Some(checked) => checked?,
+        None => return Ok(None),
+    }
     let overridden = brake_hold::edit(&route, |known| known).await?;
     let Some(copied) = once(work, &route).await? else {
         return Ok(None);

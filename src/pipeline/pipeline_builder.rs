@@ -54,7 +54,10 @@ pub(crate) fn pipeline(
     let configured = &route.pipeline;
     let status = status.hand_to_engine();
     let given = config.permissions;
-    let starts_with_diff = given.starts_with_diff || configured.snapshot == SnapshotConfig::Diff;
+    // Together, these two flags give up whatever the destination holds.
+    let replaces_all = given.overwrite_live_cluster && given.replace_copy;
+    let starts_with_diff =
+        given.starts_with_diff || configured.snapshot == SnapshotConfig::Diff || replaces_all;
     EnginePipeline {
         settings: EngineSettings {
             id: route.id.clone(),
@@ -77,8 +80,10 @@ pub(crate) fn pipeline(
                 force: given.force
                     || configured.force
                     || (!starts_with_diff && route.test_cluster().is_some()),
-                prune: given.prune || configured.prune,
+                prune: given.prune || configured.prune || replaces_all,
                 starts_with_diff,
+                // A test cluster is in use between two refreshes.
+                undoes_changes: configured.rules.profile.is_some(),
                 ..given
             },
             timing: config.timing,

@@ -216,6 +216,7 @@ async fn repair_copy(config: &Config, pipeline: &PipelineConfig) -> Result<u64> 
         // `clone` made this copy, so correct it once. Following the source would leave a slot there that no process
         // reads.
         work.settings.permissions.starts_with_diff = true;
+        work.settings.permissions.undoes_changes = true;
         let copied = clone_once::once(work, &route).await?;
         return Ok(copied.map_or(0, |copied| copied.written + copied.removed));
     }

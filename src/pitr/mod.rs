@@ -3,6 +3,7 @@
 pub(crate) mod history_writer;
 pub(crate) mod journal_inspection;
 pub(crate) mod replay;
+mod replay_start_check;
 pub(crate) mod restorable_periods;
 pub(crate) mod restore;
 mod test_cluster_seeding;

@@ -1,8 +1,7 @@
 //! `replay`: writes a range of past changes from the journal into the destination.
 //!
 //! The changes pass through the configured filters. The destination must already have the state at the beginning of the
-//! range. `replay` does not check this in advance, but stops if the destination lacks a row that a change needs.
-//! With `--test-cluster`, it restores that state first.
+//! range, which `replay` checks first. With `--test-cluster`, it restores that state instead.
 
 use std::sync::Arc;
 
@@ -38,7 +37,8 @@ pub(crate) struct ReplayOptions {
     pub until: Option<HistoryBound>,
     /// Speed of the replay, relative to the commit times: `max`, or a factor such as `10x`.
     pub speed: Option<String>,
-    /// Whether to write even if the destination is the pipeline's copy, or holds another cluster.
+    /// Whether to write even if the destination differs from the state at `since`, is the pipeline's copy, or holds
+    /// another cluster.
     pub force: bool,
     /// Whether the destination is a test cluster, which first gets the state at `since`.
     pub test_cluster: bool,
@@ -92,6 +92,9 @@ pub(crate) async fn replay(
         None => (find(&work, options, request).await?, true),
     };
     let (found, past, route) = open(&work, &covers, speed).await?;
+    if begins && !options.test_cluster {
+        Box::pin(work.refuse_other_state(&route, &covers, &found.tables, &options.since)).await?;
+    }
     if !(options.test_cluster && begins) {
         work.admit(&route, &covers, begins).await?;
     } else if !Box::pin(work.fill_test_cluster(&options.since, stop.clone())).await? {

@@ -21,6 +21,7 @@ use driftless_core::telemetry::wait_registry::waiting;
 use tokio::sync::mpsc;
 
 use crate::claimed_lanes::{ClaimedLanes, PREPARE, SETTLE, TABLES};
+use crate::diff::item_digest;
 use crate::diff::rollback_loss::RollbackLoss;
 use crate::engine_status::{LoginProbeStatus, PipelinePhase};
 use crate::flow::redundant_delete_filter::RedundantDeleteFilter;
@@ -429,6 +430,7 @@ async fn check_resync(
         return Ok(hold);
     }
     copy_once::refuse_added_items(claimed, lanes, false).await?;
+    item_digest::refuse_changed_items(pipeline, lanes).await?;
     brake_hold::judge_resync(claimed).await
 }
 

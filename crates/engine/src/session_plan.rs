@@ -37,7 +37,7 @@ pub enum SessionPlan {
 }
 
 /// Returns a short name for a long text: its version 5 UUID.
-fn hashed(text: &str) -> String {
+pub(crate) fn hashed(text: &str) -> String {
     uuid::Uuid::new_v5(&uuid::Uuid::NAMESPACE_OID, text.as_bytes()).to_string()
 }
 

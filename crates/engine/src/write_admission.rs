@@ -33,6 +33,8 @@ pub struct Overrides {
     pub accept_held: bool,
     /// Promote although the replica may be harmed, or the standby's servers would not work as they should.
     pub accept_risk: bool,
+    /// Undo what others have changed in the copy, because that is the purpose of the command or the pipeline.
+    pub undoes_changes: bool,
 }
 
 /// An observation that speaks against a write.
@@ -63,6 +65,12 @@ pub enum WriteRefusal {
         /// Whether the command can leave them in place.
         may_keep: bool,
     },
+    /// A cluster has run on the copy, and a new copy would undo its changes. The text has the sign.
+    UsedCopy(String),
+    /// A replay would begin without the state at its start. The text says what the destination lacks.
+    NoStartState(String),
+    /// A replay would begin on rows that may not be the state at its start. The text says why.
+    OtherStartState(String),
     /// A past state would be written to the database from which it was captured.
     JournalSource,
     /// A past state would be written to the copy of the pipeline with this name.
@@ -88,6 +96,7 @@ impl Overrides {
     pub fn overrides(self, fact: &WriteRefusal) -> bool {
         match fact {
             WriteRefusal::ForeignData(_)
+            | WriteRefusal::OtherStartState(_)
             | WriteRefusal::JournalSource
             | WriteRefusal::OwnReplica(_)
             | WriteRefusal::ForeignAuthorities => self.force,
@@ -104,7 +113,15 @@ impl Overrides {
             WriteRefusal::AddedItems { may_keep, .. } => {
                 self.removes_added_items() || (self.force && *may_keep)
             }
-            WriteRefusal::Unfit(_) | WriteRefusal::NoTestCluster => false,
+            WriteRefusal::UsedCopy(_) => {
+                self.force
+                    || self.replace_copy
+                    || self.overwrite_live_cluster
+                    || self.undoes_changes
+            }
+            WriteRefusal::Unfit(_)
+            | WriteRefusal::NoTestCluster
+            | WriteRefusal::NoStartState(_) => false,
             WriteRefusal::SourceUnusable(_) | WriteRefusal::SourceWritten(_) => self.source_lost,
             WriteRefusal::ServersRunning(_) => self.servers_stopped || self.source_lost,
         }
@@ -157,6 +174,8 @@ impl WriteRefusal {
 }
 
 fn refusal(fact: WriteRefusal) -> Error {
+    const RESTORE_START: &str = "First write that state into an empty one";
+
     match fact {
         WriteRefusal::ForeignData(table) => {
             let data = if table.is_empty() {
@@ -204,6 +223,21 @@ fn refusal(fact: WriteRefusal) -> Error {
             .with_remedy(keep, "force: true")
             .with_remedy("To remove them, add", "--replace-copy")
         }
+        WriteRefusal::UsedCopy(sign) => Error::config(format!(
+            "the destination has been in use: {sign}. Another copy would undo those changes, and bring back deleted \
+             users and roles. driftless changed nothing"
+        ))
+        .with_remedy("Your cluster runs there now", "driftless promote --source-lost")
+        .with_remedy("To undo the changes, add", "--replace-copy"),
+        WriteRefusal::NoStartState(why) => Error::config(format!(
+            "the destination must hold the state at `--since`, but {why}. driftless changed nothing"
+        ))
+        .with_remedy(RESTORE_START, "driftless restore --at TIME"),
+        WriteRefusal::OtherStartState(why) => Error::config(format!(
+            "the destination must hold the state at `--since`, but {why}. driftless changed nothing"
+        ))
+        .with_remedy(RESTORE_START, "driftless restore --at TIME")
+        .with_remedy("To write the changes over its rows, add", "--force"),
         WriteRefusal::JournalSource => Error::config(
             "the destination is the database that the journal was captured from, or a copy of its files; choose \
              another destination",
@@ -247,7 +281,7 @@ fn refusal(fact: WriteRefusal) -> Error {
 mod tests {
     use super::*;
 
-    const NAMES: [&str; 10] = [
+    const NAMES: [&str; 11] = [
         "force",
         "prune",
         "diff",
@@ -258,12 +292,13 @@ mod tests {
         "servers-stopped",
         "accept-held",
         "accept-risk",
+        "undoes-changes",
     ];
 
     #[test]
     fn each_fact_is_overridden_by_its_own_permissions_alone() {
         let text = String::new;
-        let table: [(WriteRefusal, &[&str]); 20] = [
+        let table: [(WriteRefusal, &[&str]); 23] = [
             (WriteRefusal::ForeignData(text()), &["force"]),
             (WriteRefusal::UnrelatedData(text()), &["replace-copy"]),
             (WriteRefusal::EmptySource, &["replace-copy"]),
@@ -284,6 +319,12 @@ mod tests {
                 },
                 &["replace-copy", "prune", "diff"],
             ),
+            (
+                WriteRefusal::UsedCopy(text()),
+                &["replace-copy", "force", "live", "undoes-changes"],
+            ),
+            (WriteRefusal::NoStartState(text()), &[]),
+            (WriteRefusal::OtherStartState(text()), &["force"]),
             (WriteRefusal::JournalSource, &["force"]),
             (WriteRefusal::OwnReplica(text()), &["force"]),
             (WriteRefusal::ForeignAuthorities, &["force"]),
@@ -307,7 +348,7 @@ mod tests {
             ),
         ];
         for bits in 0..1 << NAMES.len() {
-            let given: [bool; 10] = std::array::from_fn(|bit| bits >> bit & 1 == 1);
+            let given: [bool; 11] = std::array::from_fn(|bit| bits >> bit & 1 == 1);
             let [
                 force,
                 prune,
@@ -319,6 +360,7 @@ mod tests {
                 servers_stopped,
                 accept_held,
                 accept_risk,
+                undoes_changes,
             ] = given;
             let permissions = Overrides {
                 force,
@@ -331,6 +373,7 @@ mod tests {
                 servers_stopped,
                 accept_held,
                 accept_risk,
+                undoes_changes,
             };
             for (fact, overrides) in &table {
                 let is_allowed = NAMES

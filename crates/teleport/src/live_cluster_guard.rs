@@ -20,9 +20,12 @@ use driftless_core::model::{
 };
 use driftless_core::page_reader::PageReader;
 use driftless_core::row_store::{RowStore, ScanRange};
+use driftless_core::server_clocks::AgreedTime;
 use driftless_core::source::BoxedFuture;
 use driftless_core::timing_settings::wall_clock;
 use parking_lot::{Mutex, MutexGuard};
+
+use crate::cluster_summary;
 
 /// The prefix of the keys under which a cluster's auth servers write their heartbeats.
 pub const AUTH_SERVERS: &[u8] = b"/authservers/";
@@ -97,6 +100,11 @@ fn live<'h>(
         .max_by_key(|heartbeat| heartbeat.until)
 }
 
+/// Returns whether the checkpoints keep a heartbeat that expires at `until`, beside one that expires at `newest`.
+fn is_remembered(until: UnixMicros, newest: UnixMicros) -> bool {
+    until + 2 * HEARTBEAT_TTL > newest
+}
+
 #[derive(Debug, Default)]
 struct KnownHeartbeats {
     /// The newest heartbeats that the source had.
@@ -105,6 +113,8 @@ struct KnownHeartbeats {
     before: Option<HeartbeatExpiries>,
     /// Whether `source` may have heartbeats that are not yet saved in the lanes' checkpoints.
     unwritten: bool,
+    /// Whether the destination had a record of the pipeline at the last claim.
+    has_record: bool,
 }
 
 impl KnownHeartbeats {
@@ -175,6 +185,50 @@ impl RunningClusterDetector {
         }
         // Save the heartbeats again: the last commits of an earlier session may have been lost.
         seen.unwritten = true;
+        seen.has_record = record.is_some();
+    }
+
+    /// Returns an auth server that has run on the destination since the pipeline with this `record` filled it, and
+    /// whose heartbeat has expired. The guard itself reports a server that may still run.
+    ///
+    /// # Errors
+    /// When a side does not answer.
+    pub async fn stopped_server(&self, record: &PipelineRecord) -> Result<Option<String>> {
+        self.recall(Some(record));
+        let mut there = read(self.watched.sink_items.as_ref(), &OnceLock::new()).await?;
+        // The checkpoints forget old heartbeats, so an older one may be a copy.
+        let newest = self.seen().source.values().max().copied();
+        there
+            .retain(|heartbeat| newest.is_none_or(|newest| is_remembered(heartbeat.until, newest)));
+        let newest_foreign = || live(&there, None, &self.seen().source, UnixMicros::MIN);
+        if newest_foreign().is_none() {
+            return Ok(None);
+        }
+
+        self.ask_source().await?;
+        let now = AgreedTime::now().earliest;
+        let stopped = newest_foreign().filter(|heartbeat| heartbeat.until <= now);
+        Ok(stopped.map(|heartbeat| {
+            let seen = time(heartbeat.until - HEARTBEAT_TTL);
+            format!("auth server {} ran there at {seen}", name(heartbeat))
+        }))
+    }
+
+    /// Returns the name of the destination's cluster, if this pipeline has never filled the destination, and the source
+    /// holds another cluster.
+    async fn unrelated_cluster(&self) -> Option<String> {
+        if self.seen().has_record {
+            return None;
+        }
+        let summary = async |side: &Option<ClusterStore>| {
+            let ClusterStore { store, codec } = side.as_ref()?;
+            cluster_summary::read_authorities(&**store, &**codec)
+                .await
+                .ok()
+        };
+        let source = summary(&self.watched.source_items).await?;
+        let sink = summary(&self.watched.sink_items).await?;
+        (source.id.is_some() && source.id != sink.id).then_some(sink.cluster)
     }
 
     /// Returns the auth servers that have a heartbeat in the destination, each with the time at which it expires.
@@ -239,7 +293,7 @@ impl RunningClusterDetector {
     /// live heartbeat that the guard has not seen at the source.
     async fn refuse_live(&self, range: &OnceLock<ScanRange>) -> Result<()> {
         let there = read(self.watched.sink_items.as_ref(), range).await?;
-        let now = wall_clock();
+        let now = AgreedTime::now().earliest;
         let suspect = || {
             let seen = self.seen();
             live(&there, seen.before.as_ref(), &seen.source, now).cloned()
@@ -249,6 +303,12 @@ impl RunningClusterDetector {
             if let Some(heartbeat) = suspect() {
                 let is_certain = asked.is_ok() || (self.has_checked() && self.copies(&heartbeat));
                 let is_split = asked.is_ok() && self.watched.is_source_promoted;
+                if asked.is_ok()
+                    && !is_split
+                    && let Some(cluster) = Box::pin(self.unrelated_cluster()).await
+                {
+                    return Err(self.unrelated_cluster_refusal(&heartbeat, &cluster));
+                }
                 return Err(if is_certain {
                     self.refusal(&heartbeat, now, is_split)
                 } else {
@@ -319,6 +379,23 @@ impl RunningClusterDetector {
             ),
         )
         .with_remedy("Your cluster runs there now", "driftless promote --source-lost")
+    }
+
+    fn unrelated_cluster_refusal(&self, heartbeat: &ServerHeartbeat, cluster: &str) -> Error {
+        let pipeline = &self.watched.pipeline;
+        let server = name(heartbeat);
+        Error::new(
+            ErrorKind::Live,
+            format!(
+                "cannot write to the destination of {pipeline}: it holds another cluster, {cluster:?}, whose id is not \
+                 the source's, and auth server {server} runs on it. A new installation creates such a cluster when it \
+                 first starts. Nothing was copied. Check `dst`, and stop that auth server"
+            ),
+        )
+        .with_remedy(
+            "To destroy that cluster, add",
+            "--overwrite-live-cluster --replace-copy",
+        )
     }
 
     fn uncertain_error(&self, heartbeat: &ServerHeartbeat) -> Error {
@@ -394,8 +471,7 @@ impl LiveClusterGuard for RunningClusterDetector {
             return None;
         }
         let newest = seen.source.values().max().copied().unwrap_or_default();
-        seen.source
-            .retain(|_, until| *until + 2 * HEARTBEAT_TTL > newest);
+        seen.source.retain(|_, until| is_remembered(*until, newest));
         let is_gone = |name: &&PartitionId| match CheckpointMarker::of(name) {
             Some(CheckpointMarker::Heartbeat(server)) => !seen.source.contains_key(server),
             _ => false,

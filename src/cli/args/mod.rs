@@ -227,8 +227,8 @@ pub(crate) enum CliCommand {
     /// Copy everything once, then exit
     #[command(after_help = "\
 Continues an interrupted `clone`. Refuses a destination that holds data which this pipeline did not write, unless the \
-configuration sets `force: true`. Also refuses a replica to which others have added items since the last `clone`. Needs \
-no replication slot, publication or `wal_level = logical` at the source.\n\n\
+configuration sets `force: true`. Also refuses a replica on which a cluster has run, or to which others have added \
+items since the last `clone`. Needs no replication slot, publication or `wal_level = logical` at the source.\n\n\
 With --json the last line is {\"event\":\"done\",\"items\":…,\"bytes\":…,\"seconds\":…,…}.")]
     Clone(ReplicationArgs),
     /// Copy if needed, then follow every change until stopped
@@ -470,7 +470,8 @@ pub(crate) struct ReplayArgs {
     /// Only show what would be written, by class or table; touches no destination
     #[arg(long, conflicts_with_all = ["speed", "force"])]
     pub dry_run: bool,
-    /// Write even if the destination is this pipeline's copy, or holds another cluster's certificate authorities
+    /// Write even if the destination differs from the state at `--since`, is this pipeline's copy, or holds
+    /// certificate authorities
     #[arg(long)]
     pub force: bool,
     /// Whether to overwrite a running cluster.

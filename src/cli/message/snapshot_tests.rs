@@ -150,11 +150,14 @@ fn attempt_of(fact: &WriteRefusal) -> &'static str {
         | WriteRefusal::DamagedSource(_)
         | WriteRefusal::RolledBack(_)
         | WriteRefusal::Held(_)
+        | WriteRefusal::UsedCopy(_)
         | WriteRefusal::AddedItems { .. } => "update the replica of state",
         WriteRefusal::JournalSource
         | WriteRefusal::OwnReplica(_)
         | WriteRefusal::ForeignAuthorities => "restore state",
-        WriteRefusal::NoTestCluster => "replay state",
+        WriteRefusal::NoTestCluster
+        | WriteRefusal::NoStartState(_)
+        | WriteRefusal::OtherStartState(_) => "replay state",
         WriteRefusal::Unfit(_)
         | WriteRefusal::Risky(_)
         | WriteRefusal::SourceUnusable(_)
@@ -179,6 +182,11 @@ fn refusals_of_a_write() {
             count: 3,
             may_keep: true,
         },
+        WriteRefusal::UsedCopy("its items have changed since the last `clone`".to_owned()),
+        WriteRefusal::NoStartState("it is empty".to_owned()),
+        WriteRefusal::OtherStartState(
+            "its rows differ from that state: 3 missing, 2 different, 0 extra, 40 equal".to_owned(),
+        ),
         WriteRefusal::JournalSource,
         WriteRefusal::OwnReplica("state".to_owned()),
         WriteRefusal::ForeignAuthorities,

@@ -376,6 +376,12 @@ impl PromotionCandidate {
         match &observed[0].seen.record {
             Some(_) if self.is_follower() => {}
             Some(_) => self.cluster.sites.control(to)?.check_writable().await?,
+            None if is_lost
+                && !self.is_follower()
+                && self.cluster.topology.timeline().fork().is_none() =>
+            {
+                replica_objections::check_origin(&route, &mut receipt);
+            }
             None => receipt
                 .refusals
                 .extend(other_cluster(&self.cluster, &receipt)),

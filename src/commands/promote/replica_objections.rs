@@ -1,15 +1,64 @@
 //! What speaks against the items of a replica.
 
 use driftless_core::error::CommandObjection;
+use driftless_lifecycle::AdvisedCommand;
 use driftless_teleport::filter::filter_rules::FilterRules;
 use driftless_teleport::filter::item_classes::ItemClass;
 use driftless_teleport::rewind_review::RewindChoices;
 use driftless_teleport::vital_items::NEEDED;
 
 use super::PromotionReceipt;
-use crate::config::PipelineConfig;
+use crate::config::{PipelineConfig, SnapshotConfig};
 use crate::pipeline::ca_pins;
 use crate::pipeline::open_pipeline::OpenPipeline;
+use crate::pipeline::source_health::SourceHealth;
+
+/// Adds a refusal if nothing shows that a destination without a record holds a copy of the source's cluster. A new
+/// installation creates a cluster of its own when it first starts, with the same name.
+pub(super) fn check_origin(route: &OpenPipeline, receipt: &mut PromotionReceipt) {
+    if !route.is_cluster() || !receipt.refusals.is_empty() {
+        return;
+    }
+    const OTHER: &str =
+        "the destination holds another cluster than the source's, and no pipeline has filled it";
+
+    let pins = ca_pins::known(&route.local);
+    let shares_keys = pins
+        .as_ref()
+        .is_some_and(|known| receipt.contents.replaced_since(known).len() < known.own().count());
+    let is_other = pins.is_some() || receipt.source == SourceHealth::OtherCluster;
+    let objection = if shares_keys {
+        // This machine has seen the replica complete. The source may be the one that was replaced.
+        return;
+    } else if is_other {
+        CommandObjection::new(OTHER).with_remedy(
+            "To replace that cluster with the source's",
+            "driftless clone --overwrite-live-cluster --replace-copy",
+        )
+    } else if route.pipeline.snapshot == SnapshotConfig::Diff {
+        return;
+    } else {
+        CommandObjection::new(
+            "no pipeline has filled the destination, so it may hold a new, empty cluster",
+        )
+        .with_remedy(
+            "If you know it to be a copy of the source, set",
+            "snapshot: diff",
+        )
+    };
+
+    let has_history = route.pipeline.backup.is_some()
+        || route
+            .local
+            .journal(route.pipeline.direction.timeline)
+            .is_dir();
+    receipt.refusals.push(if has_history {
+        let restore = AdvisedCommand::Restore(route.pipeline.destination(), None);
+        objection.with_remedy("Give it the newest good state", restore.to_string())
+    } else {
+        objection
+    });
+}
 
 /// Objects to a cluster that no source will confirm, if it is not the one that this machine knows, or looks harmed.
 pub(super) fn check_contents(

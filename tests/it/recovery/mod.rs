@@ -11,6 +11,7 @@ mod promote;
 mod promoted_store;
 mod random_moments;
 mod replay;
+mod replay_start;
 mod restore;
 mod saved_old_side;
 mod source_lost;

@@ -294,7 +294,7 @@ fn a_partial_update_needs_the_state_before_it() {
     let stopped = past
         .site
         .run("replay", &["--since", at(0), "--until", at(2)]);
-    assert_eq!(stopped.code, Some(1), "{}", stopped.stderr);
+    assert_eq!(stopped.code, Some(2), "{}", stopped.stderr);
     assert!(
         stopped.stderr.contains("restore --at"),
         "{}",

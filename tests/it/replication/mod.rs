@@ -28,4 +28,5 @@ mod silent_side;
 mod stays_up;
 mod takeover;
 mod upgrade;
+mod used_destination;
 mod verify;

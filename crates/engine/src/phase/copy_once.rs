@@ -18,6 +18,7 @@ use driftless_core::telemetry::wait_registry::waiting;
 
 use crate::claimed_lanes::{ClaimedLanes, PREPARE, SETTLE, SessionWakeup, TABLES};
 use crate::diff::comparison_counts::ComparisonCounts;
+use crate::diff::item_digest;
 use crate::diff::key_set_digest::KeySetDigest;
 use crate::engine_status::PipelinePhase;
 use crate::flow::resync_handoff::ResyncHandoff;
@@ -88,6 +89,7 @@ pub(crate) async fn run(
     }
     if has_copy && !resumes {
         refuse_added_items(claimed, lanes, true).await?;
+        item_digest::refuse_changed_items(pipeline, lanes).await?;
     }
     waiting(
         PREPARE,
@@ -110,7 +112,7 @@ pub(crate) async fn run(
     let compares_all = resumes || is_seeded;
     let mut copied = CopyOutcome::default();
     let converter = pipeline.converter.as_ref();
-    let now = pipeline.clock.wall();
+    let now = pipeline.clock.agreed().expired_until;
     claimed.signals.set_fills_empty_sink(first);
     initial_snapshot::copy(claimed, walk, &store, &mut |page| {
         count(converter, now, page, &mut copied)
@@ -145,10 +147,11 @@ pub(crate) async fn run(
             .settle(pipeline.converter.sink_tables(&tables))
             .await?;
     }
-    let entries = [
+    let mut entries = vec![
         CheckpointMarker::Loaded.id(),
         session_plan::cloned(&pipeline.settings.scope.extent, &copied.keys),
     ];
+    entries.extend(item_digest::entry_of_copy(claimed).await?);
     initial_snapshot::finish(claimed, walk, &entries).await?;
     claimed.drain().await?;
     Ok(copied)
