@@ -391,7 +391,8 @@ fn a_new_pod_under_a_hold_keeps_its_pages_and_tells_the_remedy() {
     assert_eq!(notice["verdict"]["recovery"]["from"], "replica");
     assert_same(&before, &replica.dump(now_us()));
 
-    pod.follow(&notice, "Fail over", &[]);
+    // The new pod has no history that could undo earlier damage.
+    pod.follow(&notice, "Fail over", &["--accept-risk"]);
     pod.agree("unprotected", Some("no_replica"));
     assert!(running.is_running());
 }
