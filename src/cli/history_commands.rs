@@ -4,7 +4,7 @@
 use driftless_backup::{RestoreWindow, RestoreWindowTolerance};
 use driftless_core::convert::column_reader::text;
 use driftless_core::error::{Error, ErrorKind, Result};
-use driftless_core::model::DataLayout;
+use driftless_core::model::{BackendItem, DataLayout};
 use driftless_core::telemetry::wait_registry::waiting;
 use driftless_core::timing_settings::wall_clock;
 use driftless_core::yaml::yaml_writer::printable;
@@ -12,7 +12,8 @@ use driftless_journal::time_range;
 use driftless_lifecycle::{TimelineSpan, TimelineTree};
 use driftless_teleport::change_freeze::shell_word;
 use driftless_teleport::resource_name::parts_of_bot;
-use driftless_teleport::resource_undo::{ClusterItems, TctlResourceDocument, UndoPlan, UndoRemedy};
+use driftless_teleport::resource_undo::{TctlResourceDocument, UndoRemedy};
+use driftless_teleport::undo_items::UndoItemCollector;
 use jiff::Timestamp;
 use serde_json::json;
 
@@ -468,9 +469,15 @@ async fn show_changed(
     options: &ShowArgs,
     printer: ResultPrinter,
 ) -> Result<ProgramExitCode> {
-    let earlier = items_at(&Box::pin(logs_at(archive, at, options)).await?.0, at)?;
-    let present = Box::pin(present_items(archive, options)).await?;
-    let plan = UndoPlan::new(&earlier, &present, wall_clock(), options.with_secrets);
+    let (logs, _) = Box::pin(logs_at(archive, at, options)).await?;
+    let mut items = UndoItemCollector::default();
+    items_at(&logs, at, |key, item| items.note_earlier(key, &item))?;
+    Box::pin(present_items(archive, options, |key, item| {
+        items.note_later(key, item)
+    }))
+    .await?;
+    items_at(&logs, at, |key, item| items.keep_earlier(key, item))?;
+    let plan = items.plan(wall_clock(), options.with_secrets);
 
     if let Some(secret) = plan
         .documents
@@ -509,8 +516,8 @@ async fn show_changed(
 fn items_at(
     logs: &[(AnyPipeline, ReadOnlyJournal)],
     at: Option<&HistoryBound>,
-) -> Result<ClusterItems> {
-    let mut items = ClusterItems::new();
+    mut visit: impl FnMut(&[u8], BackendItem),
+) -> Result<()> {
     for (pipeline, log) in logs {
         if pipeline.src.layout() != DataLayout::Cluster {
             return Err(Error::config(format!(
@@ -518,13 +525,17 @@ fn items_at(
                 pipeline.name
             )));
         }
-        items.append(&mut undoable_items(log, &*pipeline.src, at)?);
+        undoable_items(log, &*pipeline.src, at, &mut visit)?;
     }
-    Ok(items)
+    Ok(())
 }
 
 /// Reads what the cluster has now. A history lacks the latest changes, and all that came after its writer stopped.
-async fn present_items(archive: &OpenedHistorySource, options: &ShowArgs) -> Result<ClusterItems> {
+async fn present_items(
+    archive: &OpenedHistorySource,
+    options: &ShowArgs,
+    mut visit: impl FnMut(&[u8], BackendItem) + Send,
+) -> Result<()> {
     const ATTEMPT: &str = "compare with the cluster as it is now";
 
     if archive.config.sources().next().is_none() {
@@ -533,18 +544,17 @@ async fn present_items(archive: &OpenedHistorySource, options: &ShowArgs) -> Res
             Box::pin(present_backup(archive, options)),
         )
         .await;
-        return items_at(&logs.map_err(|error| error.during(ATTEMPT))?, None);
+        return items_at(&logs.map_err(|error| error.during(ATTEMPT))?, None, visit);
     }
 
-    let mut items = ClusterItems::new();
     for written in archive.one_source()? {
         let reading = waiting(
             "the primary to answer",
-            Box::pin(live_items(&archive.config, &written)),
+            Box::pin(live_items(&archive.config, &written, &mut visit)),
         );
-        items.append(&mut reading.await.map_err(|error| error.during(ATTEMPT))?);
+        reading.await.map_err(|error| error.during(ATTEMPT))?;
     }
-    Ok(items)
+    Ok(())
 }
 
 /// Downloads the end of the backup, once that has all changes up to this call.

@@ -213,18 +213,27 @@ impl RewindReviewer {
     ) -> Result<Self> {
         quietly(move || {
             let read = newest.and_then(|JournalWithEncoding { log, source }| {
-                let mut rows = ChangeBatch::unpooled();
-                each_item(&log, &*source, None, RewindComparison::concerns, |row| {
-                    rows.push_row(row)
-                })?;
-
                 let codec = codec(&*source)?;
                 let filter = self.filter_for(&*source)?;
-                self.rewind.begin_later_state();
-                for captured in rows.rows() {
-                    self.note_filtered(captured, &*filter, |reviewer, row| {
-                        reviewer.note_state(row, &*codec, age);
-                    });
+
+                // A state that cannot be read must not look like an empty one.
+                let mut has_begun = false;
+                each_item(
+                    &log,
+                    &*source,
+                    None,
+                    RewindComparison::concerns,
+                    |captured| {
+                        if !std::mem::replace(&mut has_begun, true) {
+                            self.rewind.begin_later_state();
+                        }
+                        self.note_filtered(captured, &*filter, |reviewer, row| {
+                            reviewer.note_state(row, &*codec, age);
+                        });
+                    },
+                )?;
+                if !has_begun {
+                    self.rewind.begin_later_state();
                 }
                 Ok(())
             });

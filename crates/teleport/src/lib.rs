@@ -23,4 +23,5 @@ pub mod resource_undo;
 pub mod rewind_review;
 pub mod standby;
 pub mod test_cluster_check;
+pub mod undo_items;
 pub mod vital_items;

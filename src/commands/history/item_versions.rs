@@ -26,6 +26,8 @@ pub(super) enum ItemVersion {
     Absent,
     /// The item existed. `None` if its body is unknown, or was not kept.
     Present(Option<Rc<ChangeBody>>),
+    /// The item existed, and all of it is in the change or page row with this number. The first one has the number 1.
+    Located(u64),
 }
 
 /// A put or a patch, without its key.
@@ -105,6 +107,8 @@ struct TrackedItem {
     has_changed: bool,
     /// False if the item is followed only because its row moves to another key.
     is_selected: bool,
+    /// Whether a patch needs its earlier value.
+    is_patched: bool,
 }
 
 /// Counts the memory of keys and values.
@@ -114,12 +118,14 @@ struct HistoryMemoryBudget {
     values: usize,
     keeps_values: bool,
     is_exceeded: bool,
+    /// Set if values are only located, so that there is room for any number of items.
+    is_unlimited: bool,
 }
 
 impl HistoryMemoryBudget {
     fn set(&mut self, place: &mut ItemVersion, version: ItemVersion) {
         self.values -= place.size();
-        let fits = self.values + version.size() <= ROOM;
+        let fits = self.is_unlimited || self.values + version.size() <= ROOM;
         self.is_exceeded |= self.keeps_values && !fits;
         *place = if version.size() == 0 || (self.keeps_values && fits) {
             version
@@ -135,6 +141,8 @@ pub(super) struct ItemVersionTracker<'i> {
     items: &'i HistoryRowReader,
     tables: BTreeMap<String, BTreeMap<Vec<u8>, TrackedItem>>,
     budget: HistoryMemoryBudget,
+    /// Number of changes and page rows so far.
+    rows: u64,
     /// The running snapshot, if its beginning was seen.
     snapshot: Option<u64>,
     /// Whether a snapshot has ended, with no gap since.
@@ -151,9 +159,32 @@ impl<'i> ItemVersionTracker<'i> {
             items,
             tables: BTreeMap::new(),
             budget,
+            rows: 0,
             snapshot: None,
             is_complete: false,
         }
+    }
+
+    /// Returns a tracker for any number of items. It keeps only the values that a patch needs, and says of the others
+    /// where they are: see [`ItemVersion::Located`].
+    pub(super) fn locating(items: &'i HistoryRowReader) -> Self {
+        let mut tracker = Self::new(items, true);
+        tracker.budget.is_unlimited = true;
+        tracker
+    }
+
+    /// Returns the version in `row`, which is the latest row and has all of an item.
+    fn whole_version(&self, row: RowChange<'_>) -> ItemVersion {
+        let slot = self.slot(row.table, row.key);
+        if self.budget.is_unlimited && slot.is_none_or(|slot| !slot.is_patched) {
+            ItemVersion::Located(self.rows)
+        } else {
+            ItemVersion::of(row)
+        }
+    }
+
+    fn slot(&self, table: &SourceTable, key: &[u8]) -> Option<&TrackedItem> {
+        self.tables.get(&table.name)?.get(key)
     }
 
     /// Whether a key or a value has found no room.
@@ -165,16 +196,19 @@ impl<'i> ItemVersionTracker<'i> {
     /// calls.
     pub(super) fn follow(&mut self, row: RowChange<'_>, is_selected: bool) {
         let own = (is_selected && row.op != ChangeOp::Clear).then_some((row.key, true));
+        let is_patched = row.op == ChangeOp::Patch;
         for (key, is_selected) in own.into_iter().chain(row.from.map(|from| (from, false))) {
             let slots = self.tables.entry(row.table.name.clone()).or_default();
             if let Some(slot) = slots.get_mut(key) {
                 slot.is_selected |= is_selected;
-            } else if self.budget.keys < ROOM {
+                slot.is_patched |= is_patched;
+            } else if self.budget.is_unlimited || self.budget.keys < ROOM {
                 self.budget.keys += key.len() + OVERHEAD;
                 slots.insert(
                     key.to_vec(),
                     TrackedItem {
                         is_selected,
+                        is_patched,
                         ..TrackedItem::default()
                     },
                 );
@@ -195,24 +229,23 @@ impl<'i> ItemVersionTracker<'i> {
     }
 
     pub(super) fn get(&self, table: &SourceTable, key: &[u8]) -> ItemVersion {
-        let slot = self
-            .tables
-            .get(&table.name)
-            .and_then(|slots| slots.get(key));
+        let slot = self.slot(table, key);
         slot.map(|slot| slot.current.clone()).unwrap_or_default()
     }
 
     /// Applies a change, and returns the new version of its item.
     pub(super) fn change(&mut self, row: RowChange<'_>) -> Result<ItemVersion> {
+        self.rows += 1;
         let mut after = match row.op {
-            ChangeOp::Put => ItemVersion::of(row),
+            ChangeOp::Put => self.whole_version(row),
             ChangeOp::Patch => self
                 .get(row.table, row.from.unwrap_or(row.key))
                 .patched(row, self.items)?,
             ChangeOp::Delete | ChangeOp::Clear => ItemVersion::Absent,
         };
         // A page must not complete it later: under the new key, that may have another row.
-        if row.from.is_some() && after.whole(row.key).is_none() {
+        let is_whole = matches!(after, ItemVersion::Located(_)) || after.whole(row.key).is_some();
+        if row.from.is_some() && !is_whole {
             after = ItemVersion::Present(None);
         }
         let set = |slot: &mut TrackedItem| {
@@ -229,12 +262,18 @@ impl<'i> ItemVersionTracker<'i> {
 
     /// Notes a row of a snapshot.
     pub(super) fn page(&mut self, snapshot: u64, row: RowChange<'_>) {
+        self.rows += 1;
+        if self.snapshot != Some(snapshot) || self.slot(row.table, row.key).is_none() {
+            return;
+        }
+
+        let version = self.whole_version(row);
         let slot = self
             .tables
             .get_mut(&row.table.name)
             .and_then(|slots| slots.get_mut(row.key));
-        if let Some(slot) = slot.filter(|_| self.snapshot == Some(snapshot)) {
-            self.budget.set(&mut slot.paged, ItemVersion::of(row));
+        if let Some(slot) = slot {
+            self.budget.set(&mut slot.paged, version);
         }
     }
 

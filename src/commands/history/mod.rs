@@ -237,7 +237,7 @@ fn action(op: ChangeOp, before: &ItemVersion) -> &'static str {
         (ChangeOp::Clear, _) => "truncated",
         (ChangeOp::Delete, _) => "deleted",
         (_, ItemVersion::Absent) => "created",
-        (ChangeOp::Patch, _) | (_, ItemVersion::Present(_)) => "updated",
+        (ChangeOp::Patch, _) | (_, ItemVersion::Present(_) | ItemVersion::Located(_)) => "updated",
         (ChangeOp::Put, ItemVersion::Unknown) => "written",
     }
 }

@@ -8,7 +8,7 @@ use driftless_core::convert::ItemCodec;
 use driftless_core::endpoint::EndpointSettings;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{
-    ChangeBatch, ChangeOp, Checkpoint, RowChange, UnixMicros, commit_time,
+    BackendItem, ChangeBatch, ChangeOp, Checkpoint, RowChange, UnixMicros, commit_time,
 };
 use driftless_core::page_reader::each_row;
 use driftless_core::timing_settings::wall_clock;
@@ -189,7 +189,7 @@ impl ItemsAtRecoveryPoint {
     }
 }
 
-/// Returns what an undo needs of a cluster's state at `at`, or at the end of the journal.
+/// Passes what an undo may need of a cluster's state to `visit`, as it was at `at`, or at the end of the journal.
 ///
 /// # Errors
 /// Those of [`each_item`].
@@ -197,56 +197,87 @@ pub(crate) fn undoable_items(
     log: &ReadOnlyJournal,
     source: &dyn EndpointSettings,
     at: Option<&HistoryBound>,
-) -> Result<ClusterItems> {
+    mut visit: impl FnMut(&[u8], BackendItem),
+) -> Result<()> {
     let codec = registry::codec(source)?;
-    let mut all = Vec::new();
+    let mut decoded = Ok(());
     each_item(log, source, at, resource_undo::concerns, |row| {
-        all.push(codec.item(row).map(|item| (row.key.to_vec(), item)));
+        if decoded.is_ok() {
+            decoded = codec.item(row).map(|item| visit(row.key, item));
+        }
     })?;
-    all.into_iter().collect()
+    decoded
 }
 
 /// Like [`undoable_items`], but reads the primary of a `written` pipeline.
 ///
 /// # Errors
 /// When the primary is unknown, or does not answer.
-pub(crate) async fn live_items(config: &Config, written: &AnyPipeline) -> Result<ClusterItems> {
+pub(crate) async fn live_items(
+    config: &Config,
+    written: &AnyPipeline,
+    mut visit: impl FnMut(&[u8], BackendItem) + Send,
+) -> Result<()> {
     let (pipeline, _) = primary_of(config, written).await?;
     let codec = registry::codec(&*pipeline.src)?;
-    let mut all = Vec::new();
+    let mut decoded = Ok(());
     each_row(&*config.open_source(&pipeline)?.store, |row| {
-        if resource_undo::concerns(row.key) {
-            all.push(codec.item(row).map(|item| (row.key.to_vec(), item)));
+        if decoded.is_ok() && resource_undo::concerns(row.key) {
+            decoded = codec.item(row).map(|item| visit(row.key, item));
         }
     })
     .await?;
-    all.into_iter().collect()
+    decoded
 }
 
-/// Passes each item of a cluster whose key `is_wanted` to `visit`, as it was at `at`, or at the end of the journal.
+/// Passes each item of a cluster whose key `is_wanted` to `visit`, as it was at `at`, or at the end of the journal. The
+/// items come in no particular order, and only after the journal has been checked up to that moment.
+///
+/// It remembers the wanted keys, and reads their values from the journal again. So a state may have any size.
 ///
 /// # Errors
-/// Config if no snapshot reaches that moment, or if the items are too many. Corrupt if the journal is damaged.
+/// Config if no snapshot reaches that moment. Corrupt if the journal is damaged.
 pub(crate) fn each_item(
     log: &ReadOnlyJournal,
     source: &dyn EndpointSettings,
     at: Option<&HistoryBound>,
     is_wanted: fn(&[u8]) -> bool,
-    visit: impl FnMut(RowChange<'_>),
+    mut visit: impl FnMut(RowChange<'_>),
 ) -> Result<()> {
     let items = HistoryRowReader::of(source)?;
     let moment = ShownRecoveryPoint::find(log, at)?;
-    let (versions, _) = moment.follow(moment.base, &items, |row| Ok(is_wanted(row.key)))?;
-    if !versions.is_complete || versions.has_overflowed() {
+    let mut versions = ItemVersionTracker::locating(&items);
+    moment.read_rows(|row| versions.follow(row, is_wanted(row.key)))?;
+    moment.read(moment.base, |record| record.apply(&mut versions))?;
+    if !versions.is_complete {
         return Err(Error::config(
-            "cannot read that state: no snapshot reaches it, or it is too large",
+            "cannot read that state: no snapshot reaches it",
         ));
     }
 
-    versions
-        .selected()
-        .filter_map(|(key, version)| version.whole(key))
-        .for_each(visit);
+    let mut located = Vec::new();
+    for (key, version) in versions.selected() {
+        match version {
+            ItemVersion::Located(number) => located.push(*number),
+            kept => kept.whole(key).into_iter().for_each(&mut visit),
+        }
+    }
+    drop(versions);
+    located.sort_unstable();
+
+    let mut located = located.into_iter().peekable();
+    let mut number = 0;
+    moment.read_rows(|row| {
+        number += 1;
+        if located.next_if_eq(&number).is_some() {
+            visit(row);
+        }
+    })?;
+    if located.peek().is_some() {
+        return Err(Error::transient(
+            "cannot read that state: the journal has just removed a part of it",
+        ));
+    }
     Ok(())
 }
 
@@ -337,6 +368,16 @@ impl<'l> ShownRecoveryPoint<'l> {
             record.apply(&mut versions)
         })?;
         Ok((versions, deleted))
+    }
+
+    /// Passes the changes and page rows that lead from its snapshot to this moment to `visit`.
+    fn read_rows(&self, mut visit: impl FnMut(RowChange<'_>)) -> Result<()> {
+        self.read(self.base, |record| {
+            if let HistoryRecord::Change(row, ..) | HistoryRecord::Page(row, _) = record {
+                visit(row);
+            }
+            Ok(())
+        })
     }
 
     /// Passes the records that lead to this moment to `visit`. The last pages of its snapshot may come after it.

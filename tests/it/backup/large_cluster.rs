@@ -1,0 +1,69 @@
+//! Going back has no limit on the size of a cluster.
+
+use driftless_testkit::until::PATIENCE;
+
+use crate::support::backup::{BackupFixture, REPLICA, until_shipped};
+use crate::support::brake::held;
+use crate::support::output::assert_says;
+use crate::support::route_side::RouteSide;
+
+/// Adds `count` items whose keys the SQL expression `key` makes of the number `n`, each of about `bytes`.
+fn fill(case: &BackupFixture, key: &str, count: usize, bytes: usize) {
+    let RouteSide::Sqlite(db) = &case.source else {
+        unreachable!()
+    };
+    db.run(&format!(
+        "with recursive numbers(n) as (select 1 union all select n + 1 from numbers where n < {count})
+         insert into kv (key, modified, value, revision)
+         select {key}, (select max(modified) from kv),
+           cast(json_object('kind', 'user', 'padding', printf('%.*c', {bytes}, 'x')) as blob),
+           (select max(revision) from kv)
+         from numbers"
+    ));
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn a_cluster_of_large_users_is_restored_after_a_purge() {
+    let case = BackupFixture::new("large_users", "sqlite", None, "");
+    let RouteSide::Sqlite(db) = &case.source else {
+        unreachable!()
+    };
+    fill(&case, "'/web/users/many-' || n || '/params'", 25_000, 3_000);
+    let at = case.back_up();
+
+    db.run("delete from kv where key like '/web/users/%'");
+    case.back_up();
+    for options in [&[][..], &["--at", &at]] {
+        assert_eq!(case.restored(options).keys("/web/users/").len(), 25_012);
+    }
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn a_cluster_of_many_tokens_is_compared_and_set_back() {
+    let case = BackupFixture::new("many_tokens", "sqlite", None, REPLICA);
+    let site = &case.site;
+    fill(&case, "'/tokens/many-' || n", 70_000, 900);
+    let _running = case.start();
+    site.until_caught_up(PATIENCE);
+    let at = until_shipped(site);
+
+    case.source.unset("/roles/dev/params");
+    case.source.unset("/tokens/many-7");
+    case.source.set("/authorities/host/example.com", "garbage");
+    held(site);
+
+    let changed = site.run("show", &["--changed", "--at", &at, "--with-secrets"]);
+    assert_says(&changed, 0, &["logins"]);
+
+    let promoted = site.run("promote", &["--at", &at, "--json"]);
+    assert_says(&promoted, 0, &["role/dev"]);
+    assert!(
+        !promoted.stdout.contains("may be missing"),
+        "{}",
+        promoted.stdout
+    );
+    let replica = RouteSide::sqlite(&site.folder().join("replica"), None);
+    assert_eq!(replica.keys("/tokens/many-").len(), 70_000);
+}
