@@ -43,6 +43,8 @@ pub(super) struct DamageReport {
     backlogs: Vec<Range<Timestamp>>,
     /// The last snapshot to which no changes lead.
     first_sight: Option<StoreItemCounts>,
+    /// Whether that snapshot was read after the manifest that it is compared with, whatever their clocks say.
+    is_on_demand: bool,
     /// The newest state; `None` from a gap until the next snapshot.
     newest: Option<StoreItemCounts>,
 }
@@ -210,7 +212,7 @@ impl DamageReport {
         let seen = self
             .first_sight
             .as_ref()
-            .filter(|seen| baseline.at < seen.at)?;
+            .filter(|seen| self.is_on_demand || baseline.at < seen.at)?;
 
         let mut damages = Vec::new();
         if seen.vital < baseline.vital {
@@ -294,6 +296,7 @@ impl SnapshotItemCounter {
             gaps: Vec::new(),
             backlogs: Vec::new(),
             first_sight: seen.clone(),
+            is_on_demand: true,
             newest: seen,
         }
     }
@@ -362,6 +365,7 @@ impl JournalDamageScanner {
                 gaps: Vec::new(),
                 backlogs: Vec::new(),
                 first_sight: None,
+                is_on_demand: false,
                 newest: None,
             },
         })
@@ -593,6 +597,7 @@ pub(super) mod tests {
             gaps: Vec::new(),
             backlogs: Vec::new(),
             first_sight: seen.clone(),
+            is_on_demand: false,
             newest: seen,
         }
     }

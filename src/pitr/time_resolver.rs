@@ -291,6 +291,10 @@ impl BackupHistory {
             backup_history::download_before(&self.backup, span.timeline, &hold, brake.accepted)
                 .await?;
         let mut at = hold.before;
+        // A clock that was ahead has dated the last good snapshot, and the damage is in another series.
+        if at > Some(Timestamp::now()) && download.last.brake.hold.is_none() {
+            at = None;
+        }
         let log = ReadOnlyJournal::from(Arc::clone(&download));
         if let Some(before) = at
             && let Some(LastProvenTime(end)) = ends_before(&log, log.complete(), before).await?

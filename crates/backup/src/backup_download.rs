@@ -142,6 +142,11 @@ impl<'r> BackupLogSearch<'r> {
                 .partition_point(|(_, time)| self.window.since.is_none_or(|since| *time <= since))
                 .max(1),
         );
+        // A snapshot from the future may be an old one, and all entries since would have to be read.
+        let now = Timestamp::now();
+        if self.window.since.is_none() {
+            hints.sort_by_key(|(_, time)| *time <= now);
+        }
         while let Some((number, second)) = hints.pop() {
             // Only an older snapshot helps with a damaged one, and with one that is still being written.
             let is_settled = |(_, snapshot): (_, &CompleteBackupSnapshot)| {
@@ -256,7 +261,8 @@ impl<'r> BackupLogSearch<'r> {
                 .complete
                 .zip(self.window.until)
                 .map(|(complete, until)| complete.duration_since(until));
-            let is_done = entry.resume.is_some() && beyond > Some(MARGIN);
+            let is_done =
+                entry.resume.is_some() && beyond > Some(MARGIN) && !self.was_clock_ahead(&entry);
             header.keep_within(&mut self.room);
             self.headers.insert(entry.number, header);
             self.catalog.entries.insert(entry.number, entry);
@@ -265,6 +271,19 @@ impl<'r> BackupLogSearch<'r> {
             }
         }
         Ok(())
+    }
+
+    /// Whether `entry` has a later time than the present, or than a snapshot that follows it. Then later entries may
+    /// still have changes of the window.
+    fn was_clock_ahead(&self, entry: &BackupEntryManifest) -> bool {
+        let later = self
+            .parts
+            .keys()
+            .filter_map(|name| snapshot_of(name))
+            .filter(|(number, _)| *number > entry.number)
+            .map(|(_, time)| time);
+        let limit = later.fold(Timestamp::now(), Timestamp::min);
+        entry.written.duration_since(limit) > MARGIN
     }
 
     /// Ends the window with `entry`, if enough is read for one part.
@@ -486,6 +505,8 @@ impl<'r> BackupLogSearch<'r> {
                 since: self.window.until,
                 until: None,
             })
+            // An earlier entry with a later time has come from a clock that was ahead.
+            .filter(|(entry, later)| entry.number > last.number || later.time <= last.written)
             .map(|(_, later)| later.time);
         download.cut = self.cut;
         download.continues = later.filter(|time| Some(*time) > last.complete).min();

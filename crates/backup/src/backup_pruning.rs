@@ -3,7 +3,7 @@
 //! Invariant: nothing is removed that restores the newest state or a time after the horizon, on any timeline. So a
 //! prune may end anywhere, and run beside a writer.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
 use driftless_core::error::{Error, Result};
@@ -32,7 +32,9 @@ pub struct BackupPruneReport {
     pub bytes: u64,
 }
 
-/// Finds the first entry to keep, from the entries in reverse order. Pure.
+/// Finds the first entry to keep, from all entries in reverse order. Pure.
+///
+/// No entry ends the search: if its clock was behind, those before it are newer than it claims to be.
 struct PruneBoundaryFinder {
     horizon: BackupPruneHorizon,
     /// The series that reach the horizon, and whether a snapshot of each is early enough.
@@ -41,26 +43,31 @@ struct PruneBoundaryFinder {
     timeline: Option<TimelineId>,
     /// Since when an entry shows a live `run`; `None` once that is found or ruled out.
     writer_since: Option<Timestamp>,
+    now: Timestamp,
+    /// Whether the entry after the next one to take is within the horizon.
+    is_next_recent: bool,
+    /// The snapshots that an entry names. No writer is still adding to them.
+    finished: HashSet<String>,
 }
 
 impl PruneBoundaryFinder {
-    /// Returns whether earlier entries matter.
-    fn take(&mut self, entry: BackupEntryManifest) -> bool {
+    fn take(&mut self, entry: BackupEntryManifest) {
         let BackupPruneHorizon { number, time } = &mut self.horizon;
         let is_current = *self.timeline.get_or_insert(entry.timeline()) == entry.timeline();
-        self.writer_since
-            .take_if(|since| !is_current || entry.written < *since);
+        self.writer_since.take_if(|_| !is_current);
         let may_go_on = self
             .writer_since
             .take_if(|_| entry.resume.is_some())
-            .is_some();
+            .is_some_and(|since| entry.written >= since);
 
-        let is_kept = may_go_on
-            || self.series.is_empty()
-            || entry.end().max(Some(entry.written)) >= Some(*time);
-        if is_kept {
+        // An entry from the future is no newer than the one after it.
+        let is_from_future = entry.written > self.now + IDLE;
+        if !is_from_future {
+            self.is_next_recent = entry.end().max(Some(entry.written)) >= Some(*time);
+        }
+        if may_go_on || self.series.is_empty() || self.is_next_recent {
             *number = entry.number.min(*number);
-            self.series.entry(entry.series.clone()).or_default();
+            self.series.insert(entry.series.clone(), false);
         }
 
         if let Some(has_base @ false) = self.series.get_mut(&entry.series) {
@@ -70,7 +77,8 @@ impl PruneBoundaryFinder {
                 .min(*number);
             *has_base = snapshot.is_none_or(|one| one.time <= *time || one.start.index == 0);
         }
-        is_kept || self.writer_since.is_some() || self.series.values().any(|has_base| !has_base)
+        self.finished
+            .extend(entry.snapshot.map(|snapshot| snapshot.name));
     }
 }
 
@@ -82,14 +90,15 @@ impl BackupRepository {
     /// if what is kept is damaged. Those of the bucket, such as for a locked object.
     pub async fn prune(&self, since: Timestamp, is_dry_run: bool) -> Result<BackupPruneReport> {
         let attempt = format!("prune {}", self.settings);
-        let horizon = Box::pin(self.verified_horizon(since))
+        let (horizon, finished) = Box::pin(self.verified_horizon(since))
             .await
             .map_err(|error| error.during(&attempt))?;
 
         let mut snapshots = self.parts().await?;
         snapshots.retain(|name, _| {
-            snapshot_of(name)
-                .is_some_and(|(number, time)| number < horizon.number && time < horizon.time)
+            snapshot_of(name).is_some_and(|(number, time)| {
+                number < horizon.number && (time < horizon.time || finished.contains(name))
+            })
         });
         let mut pruned = BackupPruneReport {
             horizon: horizon.time,
@@ -134,7 +143,11 @@ impl BackupRepository {
             .map_err(|error| error.with(ADVICE))
     }
 
-    async fn verified_horizon(&self, since: Timestamp) -> Result<BackupPruneHorizon> {
+    /// Also returns the names of the snapshots that are finished.
+    async fn verified_horizon(
+        &self,
+        since: Timestamp,
+    ) -> Result<(BackupPruneHorizon, HashSet<String>)> {
         if !self.keys.can_read() {
             return Err(Error::config("only an identity can verify what is kept")
                 .with_remedy("To verify it, add", "--identity FILE"));
@@ -151,11 +164,17 @@ impl BackupRepository {
             series: HashMap::new(),
             timeline: None,
             writer_since: Some(Timestamp::now() - IDLE),
+            now: Timestamp::now(),
+            is_next_recent: true,
+            finished: HashSet::new(),
         };
         let parts = self.parts().await?;
 
-        self.walk_back(&parts, HEADERS, |entry, _| finder.take(entry))
-            .await?;
+        self.walk_back(&parts, HEADERS, |entry, _| {
+            finder.take(entry);
+            true
+        })
+        .await?;
 
         // An interrupted prune has left holes before its horizon.
         let horizon = finder.horizon;
@@ -181,7 +200,7 @@ impl BackupRepository {
 
         // The verification may have taken long.
         self.last_good_time().await?;
-        Ok(horizon)
+        Ok((horizon, finder.finished))
     }
 
     /// Returns the end of the backup, if that is what a restore would take.

@@ -1,9 +1,11 @@
 //! Chooses the snapshot and the entries that restore a period. Pure.
+//!
+//! Invariant: the order of the chain says which state is the newest. Clocks only rank writers that worked at once.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use driftless_lifecycle::TimelineId;
-use jiff::Timestamp;
+use jiff::{SignedDuration, Timestamp};
 
 use crate::manifest_format::{BackupEntryManifest, CompleteBackupSnapshot};
 
@@ -55,14 +57,12 @@ pub(crate) struct BackupDownloadPlan<'c> {
 impl BackupLogCatalog {
     /// Returns the plan that goes furthest into `window`.
     pub(crate) fn plan(&self, window: RestoreWindow) -> Option<BackupDownloadPlan<'_>> {
-        // No moment is later than the last entry, whatever an earlier writer's clock has said.
-        let end = self
-            .entries
-            .values()
-            .next_back()?
-            .written
-            .min(window.until.unwrap_or(Timestamp::MAX));
-        let reach = |entry: &BackupEntryManifest| entry.end().min(Some(end));
+        let reaches = if window.since.is_none() && window.until.is_none() {
+            self.ends_in_chain_order()
+        } else {
+            self.ends_within(window)
+        };
+        let reach = |entry: &BackupEntryManifest| reaches.get(&entry.number).copied();
         let snapshots: BTreeMap<_, _> = self
             .within(window)
             .map(|(entry, snapshot)| (&snapshot.name, (&entry.series, snapshot)))
@@ -94,6 +94,77 @@ impl BackupLogCatalog {
             falls_short,
             ..best
         })
+    }
+
+    /// Returns how far each entry goes into `window`, by its number.
+    fn ends_within(&self, window: RestoreWindow) -> BTreeMap<u64, Timestamp> {
+        // No moment is later than the last entry, whatever an earlier writer's clock has said.
+        let last = self.entries.values().next_back().map(|last| last.written);
+        let limit = last.min(Some(window.until.unwrap_or(Timestamp::MAX)));
+        self.entries
+            .values()
+            .filter_map(|entry| Some((entry.number, entry.end().min(limit)?)))
+            .collect()
+    }
+
+    /// Returns the end of each entry, by its number. Where the chain shows that another entry has a newer state, the
+    /// end is moved back to before that of the other one.
+    fn ends_in_chain_order(&self) -> BTreeMap<u64, Timestamp> {
+        const INSTANT: SignedDuration = SignedDuration::from_nanos(1);
+
+        let mut ends = BTreeMap::new();
+        // The entries up to each of these numbers end before its time.
+        let mut limits = BTreeMap::<u64, Timestamp>::new();
+        let mut limit = Timestamp::MAX;
+        // Of the later entries that have come from a journal: the earliest time of writing, and the end of that entry.
+        let mut next_shipped = (Timestamp::MAX, Timestamp::MAX);
+
+        let entries: Vec<_> = self.within(RestoreWindow::default()).collect();
+        for (entry, snapshot) in entries.into_iter().rev() {
+            let Some(claimed) = entry.end() else { continue };
+            limit = limits
+                .split_off(&entry.number)
+                .into_values()
+                .fold(limit, Timestamp::min);
+
+            // Its clock was ahead of the next writer's, so only their order says anything.
+            let (next_written, next_end) = next_shipped;
+            let mut end = claimed.min(limit);
+            if claimed > next_written {
+                end = end.min(next_end);
+            }
+            ends.insert(entry.number, end);
+
+            let just_before = end.checked_sub(INSTANT).unwrap_or(end);
+            if entry.resume.is_some() {
+                next_shipped = next_shipped.min((entry.written, just_before));
+            }
+            if let Some(number) = self.read_after(entry, snapshot) {
+                let known = limits.entry(number).or_insert(just_before);
+                *known = just_before.min(*known);
+            }
+        }
+        ends
+    }
+
+    /// Returns the number of an entry that was already written when the source had the state of `entry`.
+    fn read_after(
+        &self,
+        entry: &BackupEntryManifest,
+        snapshot: &CompleteBackupSnapshot,
+    ) -> Option<u64> {
+        /// LIMIT: earlier entries among which the one before, of the same series, is looked for.
+        const NEIGHBOURS: usize = 32;
+
+        // A snapshot on demand finds the end of the chain before it reads the source.
+        if entry.resume.is_none() {
+            return snapshot.start.number.checked_sub(1);
+        }
+
+        // A journal may ship an old backlog. Both of these times are from one clock.
+        let mut earlier = self.entries.range(..entry.number).rev().take(NEIGHBOURS);
+        let (number, previous) = earlier.find(|(_, other)| other.series == entry.series)?;
+        (entry.complete >= Some(previous.written)).then_some(*number)
     }
 
     /// Returns the series that was the first to have all of `window`. Another may have read that time in a backlog,
@@ -162,7 +233,7 @@ impl BackupLogCatalog {
 
 #[cfg(test)]
 mod tests {
-    use super::super::manifest_format::SnapshotReplayStart;
+    use super::super::manifest_format::{ShipperResumeState, SnapshotReplayStart};
     use super::*;
 
     /// A letter is an entry of that series, and a capital one has a snapshot. Entry n is complete at second n.
@@ -199,11 +270,54 @@ mod tests {
                 snapshot,
                 written: time,
                 complete: Some(time),
+                resume: Some(ShipperResumeState::default()),
                 ..BackupEntryManifest::default()
             };
             catalog.entries.insert(number, entry);
         }
         catalog
+    }
+
+    #[test]
+    fn the_chain_and_no_clock_says_which_state_is_the_newest() {
+        let table = [
+            // The log, in which B is on demand; the error of B's clock in seconds; and the last entry to take.
+            ("BA", 1_000, 2),
+            ("AaBa", 1_000, 4),
+            ("AaBaa", 2, 5),
+            ("AaB", 1_000, 3),
+            ("AaB", -1_000, 3),
+            ("AaBa", -1_000, 4),
+            ("AaBC", 1_000, 4),
+            ("BAaCc", 1_000, 5),
+        ];
+        for (log, error, expected) in table {
+            let mut catalog = catalog(log);
+            for entry in catalog.entries.values_mut() {
+                if entry.series == "b" {
+                    entry.resume = None;
+                    entry.written += SignedDuration::from_secs(error);
+                    entry.complete = Some(entry.written);
+                } else {
+                    // A writer proves a time, and writes its entry a little later.
+                    entry.written += SignedDuration::from_millis(500);
+                }
+            }
+
+            let plan = catalog.plan(RestoreWindow::default()).unwrap();
+            assert_eq!(plan.last.number, expected, "{log} {error}");
+            assert!(!plan.falls_short, "{log} {error}");
+        }
+    }
+
+    #[test]
+    fn a_backlog_that_is_shipped_late_is_not_the_newest_state() {
+        let mut catalog = catalog("AaBa");
+        catalog.entries.get_mut(&3).unwrap().resume = None;
+        catalog.entries.get_mut(&4).unwrap().complete = catalog.entries[&2].complete;
+
+        let plan = catalog.plan(RestoreWindow::default()).unwrap();
+        assert_eq!(plan.last.number, 3);
     }
 
     #[test]
