@@ -18,6 +18,7 @@ pub mod cli;
 mod commands;
 pub mod config;
 mod daemon;
+mod known_folder;
 mod notify;
 mod objects;
 mod pipeline;

@@ -352,6 +352,22 @@ impl StateDir {
             .map(|_| text)
     }
 
+    /// Durably replaces the pipeline's file `name`, if the directory exists. Logs an error, such as a full disk.
+    pub(crate) fn note_text(&self, name: &str, text: &str) {
+        if !self.0.is_dir() || self.read(name).as_deref() == Some(text) {
+            return;
+        }
+
+        let written = self
+            .lock()
+            .map_err(|error| unusable("lock", &self.0, error));
+        if let Err(error) =
+            written.and_then(|folder| self.write(&folder, name, text, File::sync_all))
+        {
+            tracing::warn!(%error, "cannot save a note");
+        }
+    }
+
     /// Returns the record; an empty one if it is missing or damaged.
     pub(crate) fn state(&self) -> CachedPipelineState {
         self.decode(STATE)
@@ -408,17 +424,27 @@ impl StateDir {
         if after == before {
             return Ok(());
         }
+        self.write(&folder, name, &after, sync)
+    }
 
+    /// Replaces a file atomically. The caller holds the lock of the directory, `folder`.
+    fn write(
+        &self,
+        folder: &File,
+        name: &str,
+        text: &str,
+        sync: fn(&File) -> std::io::Result<()>,
+    ) -> Result<()> {
         let temporary = format!("{name}.new");
         let mut file = self.open(&temporary)?;
         let mut write = || {
             file.set_len(0)?;
-            file.write_all(after.as_bytes())?;
+            file.write_all(text.as_bytes())?;
             sync(&file)?;
             std::fs::rename(self.file(&temporary), self.file(name))?;
-            sync(&folder)
+            sync(folder)
         };
-        write().map_err(failed)
+        write().map_err(|error| unusable("write", &self.file(name), error))
     }
 
     fn lock(&self) -> std::io::Result<File> {

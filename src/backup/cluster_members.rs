@@ -17,6 +17,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use crate::config::{AnyPipeline, BackupMemberConfig, Config};
+use crate::known_folder::KnownFolder;
 use crate::pipeline::source_readers::{self, ReadOnlyJournal};
 use crate::recovery::replication_direction;
 use crate::registry::events;
@@ -51,6 +52,8 @@ pub(super) struct BackupMemberShipper {
     kind: BackupContentKind,
     source: BackupMemberSource,
     config: Config,
+    /// Set if the backup is in a folder.
+    folder: Option<KnownFolder>,
 }
 
 enum BackupMemberSource {
@@ -80,6 +83,7 @@ impl BackupMemberShipper {
         config: &Config,
         member: &BackupMemberConfig,
         direction: ReplicationDirection,
+        folder: Option<KnownFolder>,
     ) -> Result<Self> {
         let source = match member {
             BackupMemberConfig::Objects(sides) => {
@@ -97,7 +101,16 @@ impl BackupMemberShipper {
             kind: member.kind(),
             source,
             config: config.clone(),
+            folder,
         })
+    }
+
+    /// Opens its part of `backup`. A shipper creates that when it connects, so the backup's disk must be mounted.
+    async fn repository_in(&self, backup: &BackupRepository) -> Result<BackupRepository> {
+        if let Some(folder) = &self.folder {
+            folder.require_mounted().await?;
+        }
+        backup.member(&self.name, self.kind)
     }
 
     /// Ships all that the source has now. Needs no journal.
@@ -106,7 +119,7 @@ impl BackupMemberShipper {
         backup: &BackupRepository,
         is_suspect: bool,
     ) -> Result<()> {
-        let repository = backup.member(&self.name, self.kind)?;
+        let repository = self.repository_in(backup).await?;
         match &self.source {
             BackupMemberSource::Events(reader, store) => {
                 connect(repository, reader, is_suspect)
@@ -176,7 +189,7 @@ impl BackupMemberShipper {
 
     async fn session(&self, backup: &BackupRepository, is_suspect: bool) -> Result<()> {
         let periods = self.config.timing.periods;
-        let repository = backup.member(&self.name, self.kind)?;
+        let repository = self.repository_in(backup).await?;
         let end = Instant::now() + periods.backup * SESSION_ROUNDS;
 
         let store = match &self.source {

@@ -28,13 +28,19 @@ use tokio_util::sync::CancellationToken;
 use super::cluster_members::{BackupMemberShipper, BackupShippingTarget};
 use super::damage_decision::{DamageCheckedRange, DamageReportSource, ReplicaBrakeState};
 use super::damage_scanner::{DamageReport, JournalDamageScanner, OperatorAcceptedDamage, rules_of};
-use super::{branch_notice, extra_file_backup, hold_notice, resumed, site_addresses, uploader};
+use super::installation_identity::read_mark;
+use super::{
+    branch_notice, extra_file_backup, hold_notice, known_folder, resumed, site_addresses, uploader,
+};
 use crate::config::{AnyPipeline, BackupConfig, Config};
 use crate::pipeline::live_status::{BackupStatus, LiveStatus};
 use crate::recovery::cluster_sites::ClusterSites;
 use crate::recovery::observe::ClusterView;
 use crate::recovery::replication_direction::timeline_read;
 use crate::state_dir::StateDir;
+
+/// LIMIT: `TaskPeriods::backup` after which the source is asked again whether a restore has replaced it: a minute.
+const IDENTITY_ROUNDS: u32 = 6;
 
 /// The backup of a running pipeline.
 pub(crate) struct ContinuousBackup {
@@ -51,8 +57,11 @@ pub(crate) struct ContinuousBackup {
     sites: Option<ClusterSites>,
     /// The last report of damage on which the shipper has begun anew.
     healed: Option<Timestamp>,
-    /// Set until the source is known to be no unfinished restore.
-    unchecked: Option<Config>,
+    config: Config,
+    /// Whether the source is known to be no unfinished restore.
+    is_checked: bool,
+    /// When the source was last asked which installation it is; `None` if the next round must ask.
+    identified: Option<Instant>,
     passed: DamageCheckedRange,
     members: Arc<[BackupMemberShipper]>,
     /// Set while this process ships the state.
@@ -73,6 +82,7 @@ impl ContinuousBackup {
         };
         let shipper = JournalShipper::new(
             uploader(
+                config,
                 pipeline,
                 &backup,
                 site_addresses(config, pipeline)?,
@@ -86,10 +96,10 @@ impl ContinuousBackup {
             .map(|replica| ClusterSites::open(config, replica))
             .transpose()?;
 
-        let members = backup
-            .members
-            .iter()
-            .map(|member| BackupMemberShipper::open(config, member, pipeline.direction));
+        let folder = known_folder(config, &pipeline.name, &backup);
+        let members = backup.members.iter().map(|member| {
+            BackupMemberShipper::open(config, member, pipeline.direction, folder.clone())
+        });
         Ok(Some(Box::new(Self {
             members: members.collect::<Result<_>>()?,
             target: watch::Sender::default(),
@@ -103,7 +113,9 @@ impl ContinuousBackup {
             reader_dir: StateDir::new(&config.state_dir, &pipeline.reader),
             judge: Arc::default(),
             healed: None,
-            unchecked: Some(config.clone()),
+            config: config.clone(),
+            is_checked: false,
+            identified: None,
             sites,
             timing: config.timing,
         })))
@@ -247,6 +259,10 @@ impl ContinuousBackup {
             });
         }
         self.direct_members(&shipped);
+        if shipped.is_err() {
+            // Another machine may have restored this very source, and told the backup.
+            self.identified = None;
+        }
 
         problems.splice(..0, shipped.as_ref().err().map(Error::to_string));
         problems.extend(
@@ -283,10 +299,14 @@ impl ContinuousBackup {
         if self.relay.journal().is_none() {
             return Ok(None);
         }
-        if let Some(config) = &self.unchecked {
-            Box::pin(super::refuse_half_restored(config, &self.pipeline)).await?;
+        if !self.is_checked {
+            Box::pin(super::refuse_half_restored(&self.config, &self.pipeline)).await?;
         }
-        self.unchecked = None;
+        self.is_checked = true;
+
+        // A source that has not confirmed the time `complete` may be lost.
+        let patience = complete.map_or(self.timing.periods.tick, |_| self.timing.limits.answer);
+        Box::pin(self.identify_source(patience)).await?;
 
         let is_followed = self.pipeline.dst.is_some() && self.status.get().progress.consistent;
         self.shipper.uploader.standing = if is_followed {
@@ -359,6 +379,21 @@ impl ContinuousBackup {
         shipped
     }
 
+    /// Tells the shipper which installation the source is, if that is due.
+    async fn identify_source(&mut self, patience: Duration) -> Result<()> {
+        let period = self.timing.periods.backup * IDENTITY_ROUNDS;
+        if self.identified.is_some_and(|at| at.elapsed() < period) {
+            return Ok(());
+        }
+
+        let mark = read_mark(&self.config, &self.pipeline, patience).await?;
+        if self.shipper.uploader.identify_source(mark) {
+            self.shipper.reconnect();
+        }
+        self.identified = Some(Instant::now());
+        Ok(())
+    }
+
     /// Returns what the `replica` had when it last caught up with accepted changes. One that is starting does not know
     /// yet.
     fn last_consent(&self, replica: Option<&EngineStatus>) -> Option<StoreItemCounts> {
@@ -409,6 +444,7 @@ impl ContinuousBackup {
             after.complete = Some(complete);
         }
         after.is_empty = self.shipper.is_empty();
+        after.is_branch = self.shipper.uploader.production_origin().is_some();
         after.error = (!problems.is_empty()).then(|| problems.join("; "));
 
         match (&after.error, &before.error) {

@@ -8,6 +8,7 @@ pub(crate) mod continuous_backup;
 mod damage_decision;
 pub(crate) mod damage_scanner;
 pub(crate) mod extra_file_backup;
+pub(crate) mod installation_identity;
 pub(crate) mod replaced_keys;
 
 use std::os::unix::fs::MetadataExt as _;
@@ -16,8 +17,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use driftless_backup::{
-    BackedUpBrakeState, BackupContentKind, BackupEntryManifest, BackupOriginPipeline,
-    BackupRepository, BackupUploader, CompleteBackupSnapshot, ProductionSourceEvidence,
+    BackedUpBrakeState, BackupContentKind, BackupEntryManifest, BackupFolderCheck,
+    BackupOriginPipeline, BackupRepository, BackupUploader, CompleteBackupSnapshot,
+    ProductionSourceEvidence,
 };
 use driftless_core::error::{Error, Result};
 use driftless_core::failpoint;
@@ -32,7 +34,9 @@ use jiff::Timestamp;
 
 use crate::backup::cluster_members::BackupMemberShipper;
 use crate::backup::damage_scanner::SnapshotItemCounter;
+use crate::backup::installation_identity::{read_mark, refuse_live_production};
 use crate::config::{AnyPipeline, BackupConfig, BackupMemberConfig, Config};
+use crate::known_folder::{FolderContents, KnownFolder};
 use crate::pipeline::source_readers::{self, ReadOnlyJournal};
 use crate::pitr::history_writer;
 use crate::recovery::cluster_sites::ClusterSites;
@@ -166,7 +170,25 @@ fn site_addresses(config: &Config, pipeline: &AnyPipeline) -> Result<Vec<String>
     }
 }
 
+/// Returns the folder of the `backup` of the pipeline `name`; `None` for a bucket.
+fn known_folder(config: &Config, name: &str, backup: &BackupConfig) -> Option<KnownFolder> {
+    let local = StateDir::new(&config.state_dir, name);
+    KnownFolder::of_store(&backup.location, FolderContents::Backup, &local)
+}
+
+fn folder_check(folder: KnownFolder) -> BackupFolderCheck {
+    Arc::new(move || {
+        let folder = folder.clone();
+        Box::pin(async move {
+            folder.require_mounted().await?;
+            folder.remember().await
+        })
+    })
+}
+
+/// Returns the writer of the `backup` of `pipeline`.
 fn uploader(
+    config: &Config,
     pipeline: &AnyPipeline,
     backup: &BackupConfig,
     sites: Vec<String>,
@@ -189,15 +211,19 @@ fn uploader(
             .collect(),
     };
     let items = source_readers::items(src)?;
-    Ok(BackupUploader::new(backup.open()?, origin, items))
+    let mut uploader = BackupUploader::new(backup.open()?, origin, items);
+    uploader.folder_check = known_folder(config, &pipeline.name, backup).map(folder_check);
+    Ok(uploader)
 }
 
 /// Says that a source is backed up as a branch, if it is.
 fn branch_notice(uploader: &BackupUploader) -> Option<String> {
+    let production = uploader.production_origin()?;
     Some(format!(
-        "this is a copy of the cluster in {}, so it is backed up as a branch, which a plain \
-         restore does not take; to make it production, run `driftless backup --production`",
-        uploader.production_site()?
+        "production is {} on {}, so this source is backed up as a branch, which a plain restore \
+         does not take; to make it production, run `driftless backup --production`",
+        production.sites.first()?,
+        production.host
     ))
 }
 
@@ -243,21 +269,32 @@ pub(crate) async fn back_up(
 
     Box::pin(refuse_half_restored(config, &primary)).await?;
     let mut uploader = uploader(
+        config,
         &primary,
         backup,
         site_addresses(config, &primary)?,
         timeline,
     )?;
     uploader.standing = standing;
+    uploader
+        .identify_source(Box::pin(read_mark(config, &primary, config.timing.limits.answer)).await?);
+    if standing == ProductionSourceEvidence::Declared
+        && Box::pin(uploader.has_other_production()).await?
+    {
+        Box::pin(refuse_live_production(uploader.repository(), config.timing))
+            .await
+            .map_err(|error| error.during(format!("make {} production", pipeline.name)))?;
+    }
     let mut done = Box::pin(take_snapshot(config, &primary, backup, &mut uploader)).await?;
 
     let is_suspect = StateDir::new(&config.state_dir, &pipeline.name)
         .state()
         .backup_damaged
         .is_some();
+    let folder = known_folder(config, &pipeline.name, backup);
     for member in &backup.members {
         let shipping = async {
-            BackupMemberShipper::open(config, member, primary.direction)?
+            BackupMemberShipper::open(config, member, primary.direction, folder.clone())?
                 .ship_once(uploader.repository(), is_suspect)
                 .await
         };
@@ -409,7 +446,7 @@ pub(crate) async fn begin_timeline(config: &Config, view: &ClusterView) {
             .await?;
         if is_new && primary.src.layout() == DataLayout::Cluster {
             failpoint::reach("timeline-announced");
-            let mut uploader = uploader(&primary, backup, sites, Some(claim.clone()))?;
+            let mut uploader = uploader(config, &primary, backup, sites, Some(claim.clone()))?;
             Box::pin(take_snapshot(config, &primary, backup, &mut uploader)).await?;
         }
         Ok::<_, Error>(())
@@ -445,7 +482,12 @@ pub(crate) fn report_damage(config: &Config, backup: &BackupConfig) {
 }
 
 /// Checks a backup's bucket and files. Changes nothing.
-pub(crate) async fn findings(backup: &BackupConfig, layout: DataLayout) -> Vec<CheckFinding> {
+pub(crate) async fn findings(
+    config: &Config,
+    name: &str,
+    backup: &BackupConfig,
+    layout: DataLayout,
+) -> Vec<CheckFinding> {
     let (files, unread) = extra_file_backup::read(&backup.files).await;
     let mut found: Vec<_> = unread.iter().map(CheckFinding::of_error).collect();
     if layout == DataLayout::Cluster {
@@ -489,6 +531,9 @@ pub(crate) async fn findings(backup: &BackupConfig, layout: DataLayout) -> Vec<C
     }
 
     let asked = async {
+        if let Some(folder) = known_folder(config, name, backup) {
+            folder.require_mounted().await?;
+        }
         let repository = backup.open()?;
         if repository.store.exists().await? {
             Box::pin(repository.newest()).await?;
@@ -576,7 +621,12 @@ pub(crate) async fn save_replaced_rows(
             tokio::time::timeout(config.timing.limits.answer, own.open()?.store.exists()).await;
         answer.map_err(|_| Error::transient("the bucket does not answer"))??;
 
-        let mut uploader = uploader(site, &own, vec![place.to_owned()], None)?;
+        if let Some(folder) = known_folder(config, &site.name, parent) {
+            folder.require_mounted().await?;
+        }
+
+        let mut uploader = uploader(config, site, &own, vec![place.to_owned()], None)?;
+        uploader.folder_check = None;
         Box::pin(uploader.back_up(store, &[], |_, _| {}))
             .await
             .map(|_| own.location.uri)
@@ -616,8 +666,16 @@ pub(crate) async fn begin_after_restore(
         Timestamp::now(),
     )?;
 
-    let mut uploader = uploader(pipeline, backup, site_addresses(config, pipeline)?, None)?;
+    let mut uploader = uploader(
+        config,
+        pipeline,
+        backup,
+        site_addresses(config, pipeline)?,
+        None,
+    )?;
     uploader.standing = ProductionSourceEvidence::Restored;
+    uploader
+        .identify_source(Box::pin(read_mark(config, pipeline, config.timing.limits.answer)).await?);
 
     Box::pin(take_snapshot(config, pipeline, backup, &mut uploader))
         .await

@@ -32,7 +32,9 @@ pub(super) fn run(options: &BackupArgs, printer: ResultPrinter) -> Result<Progra
     else {
         return block_on(Box::pin(now(
             &Replicator::new(load(&options.target)?)?,
-            if options.production {
+            if options.force {
+                ProductionSourceEvidence::Forced
+            } else if options.production {
                 ProductionSourceEvidence::Declared
             } else {
                 ProductionSourceEvidence::Unknown

@@ -190,7 +190,13 @@ impl FindingCollector {
         if let Some(backup) = &pipeline.backup {
             self.add_all(
                 "backup",
-                Box::pin(backup::findings(backup, pipeline.src.layout())).await,
+                Box::pin(backup::findings(
+                    config,
+                    &pipeline.name,
+                    backup,
+                    pipeline.src.layout(),
+                ))
+                .await,
             );
         }
         self.list

@@ -7,7 +7,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use driftless_backup::{BackupEntryManifest, RestoreWindow};
+use driftless_backup::{BackupEntryManifest, RestoreWindow, address_of_site};
 use driftless_core::endpoint::{EndpointSettings, PipelineSide};
 use driftless_core::error::{CommandObjection, Error, ErrorKind, Result};
 use driftless_core::failpoint;
@@ -32,6 +32,7 @@ use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
 use crate::backup::damage_scanner::OperatorAcceptedDamage;
+use crate::backup::installation_identity::{mark_restored, refuse_live_production};
 use crate::backup::{self, backup_history, damage_scanner};
 use crate::commands::history::show::each_item;
 use crate::commands::rewind_review::{
@@ -441,6 +442,11 @@ impl RestoreSource {
             .transpose()
     }
 
+    /// Returns the backup that the restored cluster will add to.
+    fn production_backup(&self) -> Option<&BackupConfig> {
+        self.reader.backup.as_ref().or(self.backup.as_ref())
+    }
+
     fn encoded(&self) -> JournalWithEncoding {
         JournalWithEncoding {
             log: self.log.clone(),
@@ -789,11 +795,12 @@ impl<'c> SiteRestore<'c> {
                     .backup_pipelines
                     .iter()
                     .any(|one| one.name == reader.name && one.src.same_store(&**dst).is_some());
-                let is_recorded = source
-                    .log
-                    .download
-                    .as_ref()
-                    .is_some_and(|download| download.last.origin.sites == [address]);
+                let is_recorded = source.log.download.as_ref().is_some_and(|download| {
+                    let sites = download.last.origin.sites.iter();
+                    sites
+                        .map(|site| address_of_site(site))
+                        .eq([address.as_str()])
+                });
                 return Ok((is_own || is_recorded).then_some(Self {
                     config: written,
                     sites: None,
@@ -859,6 +866,14 @@ impl<'c> SiteRestore<'c> {
             .await?;
         if !consent.permissions.servers_stopped {
             Box::pin(self.refuse_namesake(source, &route)).await?;
+        }
+        if !self.has_peer()
+            && !consent.permissions.force
+            && let Some(backup) = source.production_backup()
+        {
+            Box::pin(refuse_live_production(&backup.open()?, config.timing))
+                .await
+                .map_err(|error| error.during(format!("restore {}", pipeline.name)))?;
         }
 
         let reading = restore(
@@ -959,7 +974,7 @@ impl<'c> SiteRestore<'c> {
             let owner = pipeline_ownership::identify(&local)?;
             for action in &actions {
                 if let TransitionAction::Restore(_) = action {
-                    if !Box::pin(self.write(&route, &owner, &status, &stop)).await? {
+                    if !Box::pin(self.write(source, &route, &owner, &status, &stop)).await? {
                         return Ok(None);
                     }
                 } else if let Some(view) = &mut view {
@@ -1033,7 +1048,7 @@ impl<'c> SiteRestore<'c> {
         source: &RestoreSource,
         local: &StateDir,
     ) -> Result<Option<String>> {
-        let Some(backup) = source.reader.backup.as_ref().or(source.backup.as_ref()) else {
+        let Some(backup) = source.production_backup() else {
             return Ok(None);
         };
 
@@ -1147,7 +1162,10 @@ impl<'c> SiteRestore<'c> {
             .any(|(key, _)| *key == "path");
         if (lives || is_path)
             && origin.host != pipeline_ownership::host()
-            && origin.sites.first() == Some(&route.sink.place)
+            && origin
+                .sites
+                .first()
+                .is_some_and(|site| address_of_site(site) == route.sink.place)
         {
             return Err(self
                 .refusal(format!(
@@ -1213,6 +1231,7 @@ impl<'c> SiteRestore<'c> {
     /// Makes the site equal to the scratch backend. Returns false if told to stop first.
     async fn write(
         &self,
+        source: &RestoreSource,
         route: &OpenPipeline,
         owner: &OwnerId,
         status: &LiveStatus,
@@ -1241,6 +1260,9 @@ impl<'c> SiteRestore<'c> {
         }
 
         ca_pins::forget(&route.local);
+        if !self.has_peer() {
+            Box::pin(self.mark_as_production(source, route)).await?;
+        }
         release(&route.sink, &route.id, owner, None).await?;
 
         // A slot of the old timeline would bring the new one the disaster that was just undone.
@@ -1253,6 +1275,22 @@ impl<'c> SiteRestore<'c> {
             tracing::warn!(%error, "cannot remove the slot of the earlier timeline");
         }
         Ok(true)
+    }
+
+    /// Lets the site take the backup over. A site with a peer has its timeline for that.
+    async fn mark_as_production(&self, source: &RestoreSource, route: &OpenPipeline) -> Result<()> {
+        let Some(backup) = source.production_backup() else {
+            return Ok(());
+        };
+
+        let limit = self.config.timing.limits.answer;
+        let head = backup::newest_entry_within(&backup.open()?, limit).await;
+        let downloaded = source.log.download.as_ref().map(|download| &download.last);
+        match head.as_ref().or(downloaded) {
+            Some(production) => mark_restored(&route.sink, Some(production)).await,
+            // The journal is this machine's own, so the site stays the installation that it was.
+            None => Ok(()),
+        }
     }
 
     fn refusal(&self, why: String) -> Error {

@@ -5,6 +5,8 @@ use driftless_core::endpoint::{OpenedSink, OpenedSource, PipelineOptions};
 use driftless_core::error::Result;
 
 use crate::config::{BackupConfig, Config, DestinationSettingsField, PipelineConfig};
+use crate::pipeline::mounted_replica;
+use crate::state_dir::StateDir;
 
 impl Config {
     /// Opens the source of a pipeline, without its filters. Connects to nothing.
@@ -25,9 +27,16 @@ impl Config {
     /// # Errors
     /// Config if the settings of `dst` are wrong.
     pub fn open_sink(&self, pipeline: &PipelineConfig) -> Result<OpenedSink> {
-        pipeline
-            .dst
-            .open_sink(&pipeline_options(self, pipeline, &pipeline.name))
+        let dst = &*pipeline.dst;
+        let mut opened = dst.open_sink(&pipeline_options(self, pipeline, &pipeline.name))?;
+
+        // A scratch backend has the name of a pipeline too, and is not its replica.
+        let is_it = |one: &PipelineConfig| one.name == pipeline.name && one.dst.equals(dst);
+        if self.all_pipelines().any(is_it) {
+            let local = StateDir::new(&self.state_dir, &pipeline.name);
+            mounted_replica::require_mount(&mut opened, dst, local);
+        }
+        Ok(opened)
     }
 
     /// Opens the source of a pipeline as a destination, as the reversed pipeline would.

@@ -27,6 +27,7 @@ use futures_util::TryStreamExt as _;
 use metrics::counter;
 
 use crate::config::{Config, ObjectPipelineConfig};
+use crate::known_folder::{FolderContents, KnownFolder};
 use crate::pipeline::live_status::{LiveStatus, ObjectReplicaStatus};
 use crate::state_dir::StateDir;
 
@@ -102,7 +103,15 @@ impl OpenObjectPipeline {
     /// source or destination. The caller must own the pipeline.
     async fn connect(&self) -> Result<()> {
         preflight_checks::refuse_sides(self).await?;
+        let folder =
+            KnownFolder::of_store(&self.pipeline.dst, FolderContents::Objects, &self.local);
+        if let Some(folder) = &folder {
+            folder.require_mounted().await?;
+        }
         self.copier.sink.make().await?;
+        if let Some(folder) = &folder {
+            folder.remember().await?;
+        }
         self.copier.sink.protect_like(&*self.copier.source).await?;
         if !self.has_same_sides() {
             self.save(&ObjectReplicaStatus::default());

@@ -65,6 +65,9 @@ pub struct BackupStatus {
     /// Whether its newest snapshot should hold a cluster, and has no item at all.
     #[serde(default)]
     pub is_empty: bool,
+    /// Whether another installation is production, so that a plain restore does not take this one's changes.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_branch: bool,
     /// The time up to which it has the cluster's audit events and recordings, by the names of their pipelines.
     pub members: BTreeMap<String, Option<jiff::Timestamp>>,
     /// The damage before which a restore stops, unless the brake of a replica holds it.

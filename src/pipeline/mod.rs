@@ -10,6 +10,7 @@ pub(crate) mod control_socket;
 pub(crate) mod http_server;
 pub(crate) mod lane_writer;
 pub(crate) mod live_status;
+pub(crate) mod mounted_replica;
 pub(crate) mod open_pipeline;
 mod other_captures;
 pub(crate) mod pipeline_builder;

@@ -234,6 +234,7 @@ impl PipelineVerdictInput<'_> {
     fn backup(&self) -> Option<RecoverableCopy> {
         // Under a hold, a recovery takes an earlier state than the empty one.
         let backup = self.view.backup.as_ref();
+        let backup = backup.filter(|one| !one.is_branch);
         let backup = backup.filter(|one| !one.is_empty || self.hold().is_some())?;
         let complete = backup.complete?;
         let at = match self.hold() {
@@ -507,6 +508,17 @@ impl PipelineVerdictInput<'_> {
             return None;
         }
         let backup = self.view.backup.clone().unwrap_or_default();
+        if backup.is_branch {
+            let what =
+                "Another installation is production. This one is backed up only as a branch.";
+            let declare =
+                RemedyCommand::new("If this one is production", "driftless backup --production");
+            return Some(ProtectionConcern {
+                level: ProtectionLevel::Unprotected,
+                detail: backup.error.unwrap_or_default(),
+                ..self.concern(ConcernKind::BackupFailing, what, [look(), declare])
+            });
+        }
 
         let (kind, what) = match (&backup.error, backup.complete, self.backup_overdue()) {
             (Some(_), ..) => (

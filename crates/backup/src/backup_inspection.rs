@@ -8,7 +8,9 @@ use jiff::Timestamp;
 use serde::Serialize;
 
 use crate::backup_download::BackupLogSearch;
-use crate::backup_repository::{BackupLogObject, BackupRepository, HEADERS, before, unusable};
+use crate::backup_repository::{
+    BackupLogObject, BackupRepository, HEADERS, RECENT, before, unusable,
+};
 use crate::download_plan::RestoreWindow;
 use crate::manifest_format::{
     BackupContentKind, BackupEntryManifest, CompleteBackupSnapshot, entry_name, entry_number,
@@ -78,6 +80,26 @@ impl BackupRepository {
         ))
     }
 
+    /// Returns the newest entry that `run` has written for production, unless many others follow it.
+    ///
+    /// # Errors
+    /// Config, if the backup is for other keys. Those of the bucket.
+    pub async fn last_shipped(&self) -> Result<Option<BackupEntryManifest>> {
+        let mut newest_first = Vec::<BackupEntryManifest>::new();
+        self.walk_back(&self.parts().await?, 1, |entry, _| {
+            let is_shipped = entry.resume.is_some();
+            newest_first.push(entry);
+            !is_shipped && newest_first.len() < RECENT
+        })
+        .await?;
+
+        let source = |entry: &BackupEntryManifest| entry.origin.sites.first().cloned();
+        let production = newest_first.first().and_then(source);
+        Ok(newest_first
+            .pop()
+            .filter(|entry| entry.resume.is_some() && source(entry) == production))
+    }
+
     /// Checks every object, or those from the last snapshot before `since` on. What has expired at the beginning of the
     /// backup is no damage.
     ///
@@ -87,8 +109,9 @@ impl BackupRepository {
         // A name has whole seconds.
         let parts = self.parts().await?;
         let starts = parts.keys().filter_map(|name| snapshot_of(name));
+        // The names are in the order of the chain. A clock may have been behind for a later one.
         let first = starts
-            .filter(|(_, time)| Some(time.as_second()) < since.map(Timestamp::as_second))
+            .take_while(|(_, time)| Some(time.as_second()) < since.map(Timestamp::as_second))
             .max_by_key(|(number, time)| (*time, *number))
             .map_or(1, |(number, _)| number);
 

@@ -8,12 +8,13 @@ use driftless_core::model::{ChangeBatch, RowChange, commit_time};
 use driftless_core::page_reader::PageReader;
 use driftless_core::page_reader::any_row;
 use driftless_core::row_store::RowStore;
+use driftless_core::source::BoxedFuture;
 use driftless_journal::JournalItemReader;
 use driftless_journal::relay::blocking;
-use driftless_lifecycle::{PrimaryClaim, Timeline};
+use driftless_lifecycle::{PrimaryClaim, Timeline, TimelineId};
 use driftless_objects::object_storage::find;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use jiff::Timestamp;
+use jiff::{SignedDuration, Timestamp};
 use tokio::sync::mpsc;
 use uuid::Uuid;
 
@@ -25,6 +26,13 @@ use crate::manifest_format::{
     CompleteBackupSnapshot, OBJECT_BYTES, SnapshotReplayStart, entry_name, part_name,
     snapshot_name,
 };
+use crate::restore_mark::{RestoreMark, address_of_site};
+
+/// LIMIT: how far the clocks of two writers may differ before one distrusts what the other has accepted.
+const CLOCK_SKEW: SignedDuration = SignedDuration::from_mins(1);
+
+/// Fails if the folder of a backup must not be created.
+pub type BackupFolderCheck = Arc<dyn Fn() -> BoxedFuture<'static, ()> + Send + Sync>;
 
 /// Why a source at an address that the backup has not recorded may be production all the same.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,6 +43,8 @@ pub enum ProductionSourceEvidence {
     Followed,
     /// An operator says so.
     Declared,
+    /// An operator says so, even if production is alive elsewhere.
+    Forced,
     /// An operator has just restored it in place.
     Restored,
 }
@@ -49,6 +59,10 @@ pub struct BackupUploader {
     trunk: Option<Box<BackupEntryManifest>>,
     /// What is known of the source.
     pub standing: ProductionSourceEvidence,
+    /// Set if a restore has filled the source.
+    mark: Option<RestoreMark>,
+    /// Runs just before and just after each time that the backup's folder may be created.
+    pub folder_check: Option<BackupFolderCheck>,
     pub(crate) items: Option<JournalItemReader>,
     origin: BackupOriginPipeline,
     /// The newest entry that this writer knows of, and its hash.
@@ -67,10 +81,39 @@ impl BackupUploader {
             repository,
             trunk: None,
             standing: ProductionSourceEvidence::Unknown,
+            mark: None,
+            folder_check: None,
             items,
             origin,
             head: None,
         }
+    }
+
+    /// Says which restore has filled the source, if any. Returns whether that makes the source another site.
+    pub fn identify_source(&mut self, mark: Option<RestoreMark>) -> bool {
+        if mark == self.mark {
+            return false;
+        }
+
+        if let Some(source) = self.origin.sites.first_mut() {
+            let address = address_of_site(source);
+            *source = match &mark {
+                Some(mark) => mark.site_at(address),
+                None => address.to_owned(),
+            };
+        }
+        self.mark = mark;
+        true
+    }
+
+    /// Whether the backup has entries of production, and the source is none of its sites.
+    ///
+    /// # Errors
+    /// Config, if the backup is for other keys. Those of the bucket.
+    pub async fn has_other_production(&mut self) -> Result<bool> {
+        self.repository = self.production.clone();
+        self.read_end().await?;
+        Ok(self.has_moved())
     }
 
     /// Backs up `files` and the rows that `store` has now, as a series of their own. Needs no journal. `judge` gets the
@@ -91,12 +134,10 @@ impl BackupUploader {
         let frozen = store.frozen().await?;
         let mut entry = self.new_series();
         // What the brake has found at another site, or before a restore, says nothing about this state.
-        let has_moved = self
-            .head
-            .as_ref()
-            .zip(self.origin.sites.first())
-            .is_some_and(|((head, _), source)| !head.origin.sites.contains(source));
-        if has_moved || self.standing == ProductionSourceEvidence::Restored {
+        let has_moved = self.has_moved();
+        if (has_moved && !self.replaces_production())
+            || self.standing == ProductionSourceEvidence::Restored
+        {
             entry.brake = BackedUpBrakeState::default();
             entry.last_change = None;
             entry.last_on_demand = None;
@@ -145,6 +186,10 @@ impl BackupUploader {
         self.repository = self.production.clone();
         self.trunk = None;
         let mut recent = self.read_end().await?;
+        self.origin.declared = None;
+        if self.replaces_production() {
+            self.origin.declared = commit_time(Timestamp::now().as_microsecond());
+        }
 
         if !self.is_production() {
             if self.shares_a_site() {
@@ -172,11 +217,52 @@ impl BackupUploader {
     }
 
     async fn read_end(&mut self) -> Result<Vec<BackupEntryManifest>> {
+        self.check_folder().await?;
         self.repository.store.make().await?;
+        self.check_folder().await?;
+
         let parts = self.repository.parts().await?;
         let recent = self.repository.recent(&parts, RECENT).await?;
         self.head = recent.first().cloned();
+        self.adopt_site_names();
         Ok(recent.into_iter().map(|(entry, _)| entry).collect())
+    }
+
+    async fn check_folder(&self) -> Result<()> {
+        match &self.folder_check {
+            Some(check) => check().await,
+            None => Ok(()),
+        }
+    }
+
+    /// After a promotion, the timeline identifies both sites. They keep their names, so that a machine which one of
+    /// them has replaced remains a branch.
+    fn adopt_site_names(&mut self) {
+        let (Some((head, _)), Some(claim)) = (&self.head, &self.origin.timeline) else {
+            return;
+        };
+        if claim.timeline.id() == TimelineId::INITIAL {
+            return;
+        }
+
+        for site in &mut self.origin.sites {
+            let mut recorded = head.origin.sites.iter();
+            if let Some(name) = recorded.find(|name| address_of_site(name) == site.as_str()) {
+                site.clone_from(name);
+            }
+        }
+    }
+
+    /// Whether the source is none of the sites of the last entry.
+    fn has_moved(&self) -> bool {
+        let both = self.head.as_ref().zip(self.origin.sites.first());
+        both.is_some_and(|((head, _), source)| !head.origin.sites.contains(source))
+    }
+
+    /// Whether the source was restored to replace the production of the last entry.
+    fn replaces_production(&self) -> bool {
+        let both = self.head.as_ref().zip(self.mark.as_ref());
+        self.has_moved() && both.is_some_and(|((head, _), mark)| mark.replaces(head))
     }
 
     /// Whether the source is the cluster that the chain has followed so far, and no copy of it.
@@ -191,9 +277,12 @@ impl BackupUploader {
             .is_some_and(|ours| !head.knows(ours.timeline.id()));
 
         head.origin.sites.contains(source)
+            || self.replaces_production()
             || matches!(
                 self.standing,
-                ProductionSourceEvidence::Declared | ProductionSourceEvidence::Restored
+                ProductionSourceEvidence::Declared
+                    | ProductionSourceEvidence::Forced
+                    | ProductionSourceEvidence::Restored
             )
             || (self.shares_a_site()
                 && (begins_timeline || self.standing == ProductionSourceEvidence::Followed))
@@ -209,14 +298,9 @@ impl BackupUploader {
         &self.repository
     }
 
-    /// Returns the address of production, if that backup is only a branch.
-    pub fn production_site(&self) -> Option<&str> {
-        self.trunk
-            .as_ref()?
-            .origin
-            .sites
-            .first()
-            .map(String::as_str)
+    /// Returns the writer of production, if that backup is only a branch.
+    pub fn production_origin(&self) -> Option<&BackupOriginPipeline> {
+        Some(&self.trunk.as_ref()?.origin)
     }
 
     /// Whether this writer is on a branch whose source has become production.
@@ -236,7 +320,9 @@ impl BackupUploader {
         };
 
         origin.timeline = origin.timeline.or(known.timeline);
-        origin.declared = origin.declared.max(known.declared);
+        if origin.declared.is_none() || !self.has_moved() {
+            origin.declared = known.declared;
+        }
         origin.members = known.members.into_iter().chain(origin.members).collect();
         if let [source] = &self.origin.sites[..]
             && known.sites.contains(source)
@@ -249,16 +335,23 @@ impl BackupUploader {
     }
 
     /// Returns the first entry of a new series. The last change and what the brake has decided hold across series,
-    /// until an operator begins another timeline.
+    /// until an operator begins another timeline, or ends a hold with a restore.
     pub(crate) fn new_series(&self) -> BackupEntryManifest {
         let head = self
             .head
             .as_ref()
             .filter(|_| self.timelines().is_none_or(|(ours, newest)| ours == newest))
-            .map(|(head, _)| head);
+            .map(|(head, _)| head)
+            .filter(|head| head.brake.hold.is_none() || !self.replaces_production());
+
+        // A writer whose clock was ahead has not accepted the changes that come after its entries.
+        let mut brake = head.map(|head| head.brake.clone()).unwrap_or_default();
+        if brake.accepted > Some(Timestamp::now() + CLOCK_SKEW) {
+            brake.accepted = None;
+        }
         BackupEntryManifest {
             series: Uuid::new_v4().to_string(),
-            brake: head.map(|head| head.brake.clone()).unwrap_or_default(),
+            brake,
             last_change: head.and_then(|head| head.last_change.clone()),
             last_on_demand: head.and_then(|head| head.last_on_demand),
             ..BackupEntryManifest::default()
@@ -499,6 +592,7 @@ impl BackupRepository {
         };
         let mut uploader = BackupUploader::new(self.clone(), origin, None);
         uploader.head = Some((head, hash));
+        uploader.adopt_site_names();
         if !uploader.is_production() {
             return Ok(false);
         }

@@ -261,6 +261,11 @@ impl JournalShipper {
         self.begins_anew = true;
     }
 
+    /// Makes the next round ask the bucket where to continue.
+    pub fn reconnect(&mut self) {
+        self.session = None;
+    }
+
     /// Returns how often it has found that the bucket has lost a part of what was shipped.
     pub fn losses(&self) -> u32 {
         self.losses
@@ -389,7 +394,10 @@ impl JournalShipper {
             let time = commit_time(snapshot.ended_at).max(entry.latest);
             let time = time
                 .ok_or_else(|| Error::corrupt("cannot read the journal: a snapshot has no time"))?;
-            let earliest = time.max(uploader.next_origin().declared.unwrap_or(time));
+            let declared = uploader.next_origin().declared;
+            let earliest = declared
+                .filter(|declared| *declared <= Timestamp::now())
+                .map_or(time, |declared| declared.max(time));
             entry.snapshot = Some(CompleteBackupSnapshot {
                 tables: coverage.differences,
                 ..uploader.snapshot(&pages, start, earliest).await?

@@ -35,6 +35,7 @@ mod journal_shipper;
 mod json_lines;
 mod manifest_format;
 mod object_backup;
+mod restore_mark;
 
 pub use age_encryption::BackupKeyring;
 pub use audit_event_backup::{AuditBackupReader, AuditEventShipper};
@@ -42,7 +43,7 @@ pub use backup_download::{DownloadedJournal, RestoreWindowTolerance};
 pub use backup_inspection::{BackupVerifyReport, ListedBackupSnapshot};
 pub use backup_pruning::BackupPruneReport;
 pub use backup_repository::BackupRepository;
-pub use backup_uploader::{BackupUploader, ProductionSourceEvidence};
+pub use backup_uploader::{BackupFolderCheck, BackupUploader, ProductionSourceEvidence};
 pub use download_plan::RestoreWindow;
 pub use journal_shipper::{BackedUpPeriod, JournalShipper, ShippingRoundInput};
 pub use manifest_format::{
@@ -50,3 +51,4 @@ pub use manifest_format::{
     CompleteBackupSnapshot, LastDurableChange,
 };
 pub use object_backup::ObjectBackupShipper;
+pub use restore_mark::{RestoreMark, address_of_site};

@@ -351,7 +351,8 @@ impl FolderStore {
 
     /// Fails if the subfolder [`UNFINISHED`] has vanished since [`ObjectStorage::make`], probably because of an unmount.
     fn require_made(&self) -> io::Result<()> {
-        let gone = "the destination folder was unmounted or replaced during the run; mount it again, or restart driftless";
+        let gone =
+            "the destination folder was unmounted or replaced during the run; mount it again";
         self.root
             .join(UNFINISHED)
             .try_exists()?

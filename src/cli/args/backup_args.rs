@@ -86,9 +86,12 @@ pub(crate) struct BackupArgs {
     /// Which configuration.
     #[command(flatten)]
     pub target: super::ConfigArgs,
-    /// Declare this cluster production, although the backup knows it at other addresses; those become a branch
+    /// Declare this cluster production, although the backup follows another installation; that becomes a branch
     #[arg(long)]
     pub production: bool,
+    /// Do so even if that installation is alive, and still being backed up
+    #[arg(long, requires = "production")]
+    pub force: bool,
     /// What to do instead.
     #[command(subcommand)]
     pub command: Option<BackupCommand>,

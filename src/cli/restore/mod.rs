@@ -5,7 +5,7 @@ mod remaining_parts;
 
 use std::sync::Arc;
 
-use driftless_backup::DownloadedJournal;
+use driftless_backup::{DownloadedJournal, address_of_site};
 use driftless_core::endpoint::EndpointSettings;
 use driftless_core::error::{Error, RemedyCommand, Result};
 use driftless_core::model::{BrakeHold, commit_time};
@@ -18,6 +18,7 @@ use tokio_util::sync::CancellationToken;
 
 use self::remaining_parts::RemainingRestoreParts;
 use crate::Overrides;
+use crate::backup::installation_identity::mark_restored;
 use crate::cli::args::RestoreArgs;
 use crate::cli::backup_command::about_branch;
 use crate::cli::exit_codes::ProgramExitCode;
@@ -355,6 +356,12 @@ impl RestoreRun<'_> {
                     kept: review.kept,
                 })
                 .await?;
+                if restored.is_some()
+                    && !dry_run
+                    && let Some(download) = &log.download
+                {
+                    Box::pin(mark_as_copy(&config, pipeline, download)).await?;
+                }
                 if restored.is_some() && is_whole && log.download.is_some() {
                     contents = self.describe_cluster(pipeline).await?;
                 }
@@ -394,6 +401,29 @@ impl RestoreRun<'_> {
         )?;
         Ok(Some(found))
     }
+}
+
+/// Keeps the destination of `pipeline` from passing for the source of `download`. Other data than a cluster is marked
+/// only at the address of that source.
+async fn mark_as_copy(
+    config: &Config,
+    pipeline: &PipelineConfig,
+    download: &DownloadedJournal,
+) -> Result<()> {
+    let destination = config.open_sink(pipeline)?;
+    if is_whole_cluster(pipeline) {
+        return mark_restored(&destination, None).await;
+    }
+
+    let source = download.last.origin.sites.first();
+    if source.is_some_and(|site| address_of_site(site) == destination.place) {
+        mark_restored(&destination, None).await?;
+        tracing::warn!(
+            "this is a copy, so a later restore will ignore its backups; if it is production now, run `driftless \
+             backup --production`"
+        );
+    }
+    Ok(())
 }
 
 /// Fails if the filter of `pipeline` keeps a restore from making one of its sites the primary.
