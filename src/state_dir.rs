@@ -6,6 +6,8 @@
 //!
 //! All else is one record, [`CachedPipelineState`], and only ever a cache: a new machine does without it.
 
+mod earlier_files;
+
 use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io::{Read as _, Write as _};
@@ -402,9 +404,10 @@ impl StateDir {
     }
 
     fn decode<T: DeserializeOwned + Default>(&self, name: &str) -> T {
-        self.read(name)
-            .and_then(|text| versioned_document::decode(text.as_bytes()).ok())
-            .unwrap_or_default()
+        let text = self
+            .read(name)
+            .unwrap_or_else(|| earlier_files::convert(self, name));
+        versioned_document::decode(text.as_bytes()).unwrap_or_default()
     }
 
     /// Replaces a file by its edited self, under a lock of the directory.

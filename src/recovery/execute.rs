@@ -14,7 +14,7 @@ use driftless_lifecycle::{ConfiguredSite, SiteRecord, SiteRecordReading, Transit
 use serde_json::Value;
 
 use crate::recovery::cluster_sites::ClusterSites;
-use crate::recovery::observe::{ClusterView, reading_in};
+use crate::recovery::observe::ClusterView;
 
 /// Pause between two attempts to claim the lanes.
 const POLL: Duration = Duration::from_millis(50);
@@ -46,7 +46,7 @@ impl ClusterView {
                 }
                 TransitionAction::Release(site) => {
                     let control = ControlRecord::read(self.sites.control(*site)?).await?;
-                    if reading_in(&control)? != *self.topology.reading(*site) {
+                    if self.sites.reading_in(&control, *site)? != *self.topology.reading(*site) {
                         return Err(self.overtaken(*site));
                     }
                     let backend = self.sites.backend(*site)?;
@@ -125,7 +125,7 @@ impl ClusterView {
         receipts: &PromotionReceipts,
     ) -> Result<()> {
         let replace = |control: &mut ControlRecord| {
-            let stored = reading_in(control)?;
+            let stored = self.sites.reading_in(control, site)?;
             if stored != *self.topology.reading(site) && stored.record() != Some(record) {
                 return Err(self.overtaken(site));
             }
@@ -201,7 +201,8 @@ impl ClusterSites {
         expired: Option<&CaptureOwnerLease>,
     ) -> Result<Option<CaptureOwnerLease>> {
         let renew = |control: &mut ControlRecord| {
-            if !reading_in(control)?
+            if !self
+                .reading_in(control, site)?
                 .record()
                 .is_some_and(SiteRecord::is_primary)
             {

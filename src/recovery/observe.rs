@@ -112,13 +112,17 @@ impl SiteQueryResult {
     }
 }
 
-async fn read(endpoint: &OpenedSink) -> Result<SiteQueryResult> {
-    let control = match &endpoint.control {
-        Some(store) => ControlRecord::read(&**store).await?,
-        None => ControlRecord::default(),
-    };
+async fn control_of(endpoint: &OpenedSink) -> Result<ControlRecord> {
+    match &endpoint.control {
+        Some(store) => ControlRecord::read(&**store).await,
+        None => Ok(ControlRecord::default()),
+    }
+}
+
+async fn read(sites: &ClusterSites, site: ConfiguredSite) -> Result<SiteQueryResult> {
+    let control = control_of(&sites.backend(site)?.endpoint).await?;
     Ok(SiteQueryResult {
-        reading: reading_in(&control)?,
+        reading: sites.reading_in(&control, site)?,
         receipts: control.receipts,
         lease_holder: control.lease.map(|lease| OwnerId(lease.owner)),
         holds: control.holds.into_values().collect(),
@@ -126,17 +130,21 @@ async fn read(endpoint: &OpenedSink) -> Result<SiteQueryResult> {
     })
 }
 
-/// Returns what `control` says about its site.
-pub(super) fn reading_in(control: &ControlRecord) -> Result<SiteRecordReading> {
-    SiteRecord::of(control).map(SiteRecordReading::from)
-}
-
 /// Returns the record of a backend that need not be a site of this file.
 pub(crate) async fn own_record(endpoint: &OpenedSink) -> Result<Option<SiteRecord>> {
-    Ok(read(endpoint).await?.reading.record().cloned())
+    SiteRecord::of(&control_of(endpoint).await?)
 }
 
 impl ClusterSites {
+    /// Returns what the `control` record of `site` says about it.
+    pub(super) fn reading_in(
+        &self,
+        control: &ControlRecord,
+        site: ConfiguredSite,
+    ) -> Result<SiteRecordReading> {
+        SiteRecord::at(control, &self.pair.location(site)).map(SiteRecordReading::from)
+    }
+
     /// Asks both sites and the backup at once. A silent one takes `PeerTimeouts::answer`.
     pub(crate) async fn observe(&self) -> ClusterView {
         self.observe_within(self.timing.limits.answer).await
@@ -281,8 +289,7 @@ impl ClusterSites {
     }
 
     async fn ask(&self, site: ConfiguredSite) -> SiteQueryResult {
-        let answer = async { read(&self.backend(site)?.endpoint).await };
-        Box::pin(answer)
+        Box::pin(read(self, site))
             .await
             .unwrap_or_else(|error| SiteQueryResult::of_error(&error))
     }

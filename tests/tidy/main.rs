@@ -13,6 +13,7 @@ mod lock_timeouts;
 mod mutants;
 mod proofs;
 mod shape;
+mod stored_formats;
 mod words;
 
 use std::path::{Path, PathBuf};

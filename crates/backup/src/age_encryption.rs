@@ -19,7 +19,9 @@ use aws_lc_rs::{digest, hmac};
 use driftless_core::error::{Error, Result};
 use driftless_core::yaml::SecretString;
 
-use crate::manifest_format::{BackupObjectManifest, LINES_MAX, OBJECT_BYTES};
+use crate::manifest_format::{
+    BackupObjectManifest, LINES_MAX, OBJECT_BYTES, convert_earlier_manifest,
+};
 
 /// The tag of the manifest's stanza. Its arguments are the version of the format, the manifest and the signatures.
 /// A body would be cut into lines, and the library parses a header anew for each line.
@@ -161,20 +163,20 @@ impl BackupKeyring {
     /// # Errors
     /// Config, if it is authentic, and has an unknown format.
     pub(crate) fn manifest(&self, head: &[u8]) -> Result<Option<(BackupObjectManifest, u64)>> {
-        let found = AgeManifestStanza(Cell::new(None));
-        let mut rest = head;
-        drop(
-            Decryptor::new_buffered(&mut rest)
-                .and_then(|file| file.decrypt([&found as _].into_iter())),
-        );
-        let Some(Stanza { args, .. }) = found.0.take() else {
+        let Some((Stanza { args, body, .. }, header_bytes)) = manifest_stanza(head) else {
             return Ok(None);
         };
-        let [version, encoded, signatures @ ..] = &args[..] else {
-            return Ok(None);
-        };
-        let Ok(body) = base64_simd::STANDARD.decode_to_vec(encoded) else {
-            return Ok(None);
+        // The first backups had the manifest in the stanza's body.
+        let is_earlier = !body.is_empty();
+        let (version, body, signatures) = match &args[..] {
+            [version, signatures @ ..] if is_earlier => (version, body, signatures),
+            [version, encoded, signatures @ ..] => {
+                let Ok(body) = base64_simd::STANDARD.decode_to_vec(encoded) else {
+                    return Ok(None);
+                };
+                (version, body, signatures)
+            }
+            _ => return Ok(None),
         };
 
         let signed = [version.as_bytes(), &body].concat();
@@ -185,9 +187,48 @@ impl BackupKeyring {
         if !signatures.iter().flat_map(hex::decode).any(is_ours) {
             return Ok(None);
         }
+        let body = if is_earlier {
+            convert_earlier_manifest(body)
+        } else {
+            body
+        };
         let manifest = decode_manifest(version, &body)?;
-        let size = (head.len() - rest.len()) as u64 + payload_bytes(manifest.size);
+        let size = header_bytes + payload_bytes(manifest.size);
         Ok(Some((manifest, size)))
+    }
+
+    /// Says why [`BackupKeyring::manifest`] finds none in the first bytes of an object, in words about its backup.
+    pub(crate) fn explain_missing_manifest(&self, head: &[u8]) -> String {
+        let Some((stanza, _)) = manifest_stanza(head) else {
+            return "its entries have no manifest, so they are damaged, or another program has written them; check \
+                    the `uri`"
+                .to_owned();
+        };
+        let version = stanza
+            .args
+            .first()
+            .and_then(|text| text.parse::<u32>().ok());
+        if let Some(version) = version.filter(|version| version.to_string() != VERSION) {
+            return format!(
+                "it has format {version}, and this version of driftless reads only format {VERSION}; use the version \
+                 that wrote it"
+            );
+        }
+
+        let identities = self.identities.iter().map(|one| one as _);
+        let opened = Decryptor::new_buffered(head).and_then(|file| file.decrypt(identities));
+        let why = match opened {
+            _ if !self.can_read() => {
+                "it was written for other `recipients`; keep one of those in the list, or choose another `uri`"
+            }
+            Err(DecryptError::NoMatchingKeys) => {
+                "it was not written for this identity; use that of one of its `recipients`"
+            }
+            _ => {
+                "it is encrypted for this identity, but the manifests of its entries are damaged or forged"
+            }
+        };
+        why.to_owned()
     }
 
     /// Returns the lines of an authentic object; `None` if it is damaged.
@@ -205,18 +246,32 @@ impl BackupKeyring {
     }
 }
 
+/// Returns the manifest's stanza in the first bytes of an object, and the size of its header.
+fn manifest_stanza(head: &[u8]) -> Option<(Stanza, u64)> {
+    let found = AgeManifestStanza(Cell::new(None));
+    let mut rest = head;
+    drop(
+        Decryptor::new_buffered(&mut rest).and_then(|file| file.decrypt([&found as _].into_iter())),
+    );
+    Some((found.0.take()?, (head.len() - rest.len()) as u64))
+}
+
 /// Decodes the `body` of an authentic manifest.
 pub(crate) fn decode_manifest(version: &str, body: &[u8]) -> Result<BackupObjectManifest> {
-    let unknown = || {
-        Error::config(
+    if version != VERSION {
+        return Err(Error::config(
             "cannot read the backup: a newer version of driftless has written it; use that",
-        )
-    };
+        ));
+    }
     serde_json::from_slice(body)
         .ok()
-        .filter(|_| version == VERSION)
         .filter(BackupObjectManifest::is_in_range)
-        .ok_or_else(unknown)
+        .ok_or_else(|| {
+            Error::config(format!(
+                "cannot read the backup: a manifest is authentic, but its fields are not those of format {VERSION}; \
+                 use the version of driftless that wrote it"
+            ))
+        })
 }
 
 /// Returns the lines in the decrypted payload of an object; `None` if it is damaged.

@@ -298,13 +298,17 @@ impl BackupRepository {
                     .during(format!("open the backup in {}", self.settings))),
             };
         }
-        let why = match self.keys.can_read() {
-            _ if is_empty => return Ok(None),
-            true => "it was not written for this identity; use that of one of its `recipients`",
-            false => {
-                "it was written for other `recipients`; keep one of those in the list, or choose another `uri`"
-            }
+        if is_empty {
+            return Ok(None);
+        }
+        let mut readable = self
+            .log("")
+            .try_filter(|object| ready(object.obstacle.is_none()));
+        let Some(first) = readable.try_next().await? else {
+            return Ok(None);
         };
+        let head = self.store.read(&first, 0..first.size.min(HEADER_BYTES));
+        let why = self.keys.explain_missing_manifest(&head.await?);
         Err(Error::config(format!(
             "cannot open the backup in {}: {why}",
             self.settings

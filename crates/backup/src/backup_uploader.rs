@@ -224,6 +224,13 @@ impl BackupUploader {
         let parts = self.repository.parts().await?;
         let recent = self.repository.recent(&parts, RECENT).await?;
         self.head = recent.first().cloned();
+        // An entry from before timelines names no site. So it counts as this source's, unless a restore has made that.
+        if let Some((head, _)) = &mut self.head
+            && head.origin.sites.is_empty()
+            && self.mark.is_none()
+        {
+            head.origin.sites.clone_from(&self.origin.sites);
+        }
         self.adopt_site_names();
         Ok(recent.into_iter().map(|(entry, _)| entry).collect())
     }

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
+use driftless_core::model::earlier_formats::{add_missing, convert_hold};
 use driftless_core::model::{
     BrakeHold, Checkpoint, DatasetKind, PartitionId, Position, StoreItemCounts,
 };
@@ -11,6 +12,7 @@ use driftless_lifecycle::{PrimaryClaim, TimelineId};
 use driftless_objects::object_layout::ObjectLayout;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
 
 pub(crate) const LOG: &str = "log/";
 pub(crate) const SNAPSHOTS: &str = "snapshots/";
@@ -51,6 +53,32 @@ impl BackupObjectManifest {
         }
         numbers.into_iter().all(|number| number <= NUMBER_MAX)
     }
+}
+
+/// Gives a manifest from before there were timelines today's fields. Returns any other text as it is.
+///
+/// It names no site, so its backup belongs to whichever source has its cluster. Its series has not recorded the
+/// position of its last change, so it loses the digest of its recipients, and the next writer begins a new series.
+pub(crate) fn convert_earlier_manifest(body: Vec<u8>) -> Vec<u8> {
+    let Ok(mut manifest) = serde_json::from_slice::<Value>(&body) else {
+        return body;
+    };
+    let Some(entry) = manifest.get_mut("entry") else {
+        return body;
+    };
+
+    let earliest = entry["snapshot"]["time"].clone();
+    add_missing(entry, json!({"earliest": earliest}));
+    if let Some(origin) = entry.get_mut("origin") {
+        add_missing(origin, json!({"sites": []}));
+    }
+    if let Some(hold) = entry.pointer_mut("/brake/hold") {
+        convert_hold(hold);
+    }
+    if let Some(recipients) = entry.pointer_mut("/resume/recipients") {
+        *recipients = json!("");
+    }
+    manifest.to_string().into_bytes()
 }
 
 /// The manifest of an entry.

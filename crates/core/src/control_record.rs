@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::append_only_policy::{AuditLogComparison, TamperAlarm};
 use crate::error::{Error, Result};
+use crate::model::earlier_formats::{self, EarlierSiteState};
 use crate::model::{BrakeHold, OwnerId, versioned_document};
 use crate::source::BoxedFuture;
 
@@ -57,6 +58,9 @@ pub struct ControlRecord {
     /// The last comparison of each audit pipeline that `run` watches.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub compared: BTreeMap<String, AuditLogComparison>,
+    /// What an earlier version has recorded in place of `site`. It counts only while `site` is `None`.
+    #[serde(skip)]
+    pub earlier_site: Option<EarlierSiteState>,
     /// The text from which the record was decoded.
     #[serde(skip)]
     seen: Option<String>,
@@ -91,12 +95,34 @@ impl ControlRecord {
         let Some(text) = store.load().await? else {
             return Ok(Self::default());
         };
-        let record = versioned_document::decode(text.as_bytes())
-            .map_err(|error| error.during("read the control record"))?;
+        let record =
+            Self::decode(&text).map_err(|error| error.during("read the control record"))?;
         Ok(Self {
             seen: Some(text),
             ..record
         })
+    }
+
+    /// Decodes the text of a record of this or an earlier version.
+    ///
+    /// # Errors
+    /// Those of [`versioned_document::decode`].
+    pub fn decode(text: &str) -> Result<Self> {
+        let Some((fields, earlier_site)) = earlier_formats::decode_control(text)? else {
+            return versioned_document::decode(text.as_bytes());
+        };
+        let record = Self::deserialize(fields).map_err(|_| versioned_document::damaged())?;
+        Ok(Self {
+            earlier_site,
+            ..record
+        })
+    }
+
+    fn encode(&self) -> String {
+        match (&self.site, &self.earlier_site) {
+            (None, Some(state)) => earlier_formats::encode_control(self, state),
+            _ => versioned_document::encode(self),
+        }
     }
 
     /// Lets `edit` change the record, and writes it if it has. Calls `edit` again whenever another
@@ -110,9 +136,9 @@ impl ControlRecord {
     ) -> Result<T> {
         for _ in 0..ROUNDS {
             let mut record = Self::read(store).await?;
-            let before = versioned_document::encode(&record);
+            let before = record.encode();
             let result = edit(&mut record)?;
-            if versioned_document::encode(&record) == before || record.swap(store).await? {
+            if record.encode() == before || record.swap(store).await? {
                 return Ok(result);
             }
         }
@@ -204,9 +230,7 @@ impl ControlRecord {
 
     async fn swap(mut self, store: &dyn ControlRecordStore) -> Result<bool> {
         self.version = self.version.wrapping_add(1);
-        store
-            .swap(self.seen.as_deref(), &versioned_document::encode(&self))
-            .await
+        store.swap(self.seen.as_deref(), &self.encode()).await
     }
 }
 

@@ -37,6 +37,7 @@ use driftless_core::lane_ownership::slot_of;
 use driftless_core::model::versioned_document::damaged;
 use driftless_core::model::{Checkpoint, LaneRecord, PartitionId, PipelineRecord, Position};
 
+use crate::format_1::{self, Format1Migration};
 use crate::row_body::ItemAttributes;
 
 /// The name of the checkpoint table's partition key.
@@ -98,9 +99,19 @@ pub struct DynamoLedgerFields {
     pub records: Vec<String>,
     /// The sort keys of records that are left over from earlier generations of lanes.
     pub leftovers: Vec<String>,
+    /// Set while the pipeline's records have format 1.
+    pub format_1: Option<Format1Migration>,
 }
 
 impl DynamoLedgerFields {
+    /// Returns the sort key of the pipeline's manifest.
+    pub(crate) fn main(&self) -> &'static str {
+        match self.format_1 {
+            Some(_) => format_1::MAIN,
+            None => MAIN,
+        }
+    }
+
     /// Whether the data table was replaced: its current id, `table_id`, differs from the id that the pipeline has
     /// recorded.
     pub(crate) fn is_other_table(&self, table_id: &str) -> bool {
@@ -123,23 +134,33 @@ pub(crate) fn at(division: &str, lane: u16, slot: usize) -> String {
     format!("at/{division}/{lane}/{slot}")
 }
 
-/// Returns the key of the item `record` of a pipeline.
-pub(crate) fn key(pipeline: &str, record: &str) -> ItemAttributes {
+/// Returns the key of the item `record` of a pipeline, in a table whose partition key has the name `key_name`.
+pub(crate) fn key(key_name: &str, pipeline: &str, record: &str) -> ItemAttributes {
     [
-        (PIPELINE.to_owned(), s(pipeline)),
+        (key_name.to_owned(), s(pipeline)),
         (RECORD.to_owned(), s(record)),
     ]
     .into()
 }
 
 /// Returns an item that holds the positions of `checkpoint`.
-pub(crate) fn positions(pipeline: &str, record: &str, checkpoint: &Checkpoint) -> ItemAttributes {
+pub(crate) fn positions(
+    key_name: &str,
+    pipeline: &str,
+    record: &str,
+    checkpoint: &Checkpoint,
+) -> ItemAttributes {
+    let mut item = key(key_name, pipeline, record);
+    item.insert("Positions".to_owned(), position_map(checkpoint));
+    item
+}
+
+/// Encodes the positions of a slot as an attribute.
+pub(crate) fn position_map(checkpoint: &Checkpoint) -> AttributeValue {
     let all = checkpoint
         .iter()
         .map(|(partition, at)| (partition.as_str().to_owned(), s(&at.to_string())));
-    let mut item = key(pipeline, record);
-    item.insert("Positions".to_owned(), AttributeValue::M(all.collect()));
-    item
+    AttributeValue::M(all.collect())
 }
 
 /// Returns the part of `checkpoint` that belongs in the slot `slot`.
@@ -256,7 +277,8 @@ pub(crate) fn read(
         .iter()
         .map(|item| Ok((text(item, RECORD)?, item)))
         .collect::<Result<Vec<_>>>()?;
-    let Some((_, main)) = named.iter().find(|(record, _)| record == MAIN) else {
+    let find = |name| named.iter().find(|(record, _)| record == name);
+    let Some((main_record, main)) = find(MAIN).or_else(|| find(format_1::MAIN)) else {
         return Ok(None);
     };
     let mut found = manifest(main)?;
@@ -269,7 +291,9 @@ pub(crate) fn read(
         division,
         records: Vec::new(),
         leftovers: Vec::new(),
+        format_1: (main_record != MAIN).then(Format1Migration::default),
     };
+    let mut base = PositionSlots::new();
     let mut claimed = BTreeMap::<u16, DynamoLaneRecord>::new();
     for (record, item) in named {
         let parts: Vec<&str> = record.split('/').collect();
@@ -283,6 +307,11 @@ pub(crate) fn read(
         match parts[..] {
             [MAIN] => continue,
             [_, division, ..] if division != own.division => {
+                own.leftovers.push(record);
+                continue;
+            }
+            ["base", _, at] => {
+                base.insert(slot(at)?, read_positions(item)?);
                 own.leftovers.push(record);
                 continue;
             }
@@ -312,6 +341,21 @@ pub(crate) fn read(
         }
         own.records.push(record);
     }
+    if let Some(migration) = &mut own.format_1 {
+        for (slot, positions) in &base {
+            found.start.merge(positions);
+            for (number, lane) in claimed.iter_mut().filter(|(_, lane)| lane.epoch > 0) {
+                if !lane.slots.contains_key(slot) {
+                    lane.slots.insert(*slot, positions.clone());
+                    let record = at(&own.division, *number, *slot);
+                    migration.inherited.push((record, positions.clone()));
+                }
+            }
+        }
+        for lane in &mut found.lanes {
+            lane.checkpoint = found.start.clone();
+        }
+    }
     // A lane whose own item is missing counts as unclaimed: another process has just reset or removed the lanes.
     for (number, lane) in claimed.into_iter().filter(|(_, lane)| lane.epoch > 0) {
         *found.lane_mut(number)? = lane.record();
@@ -321,6 +365,9 @@ pub(crate) fn read(
 
 /// Decodes the item of a manifest.
 pub(crate) fn manifest(item: &ItemAttributes) -> Result<PipelineRecord> {
+    if text(item, RECORD)? == format_1::MAIN {
+        return format_1::manifest(item);
+    }
     PipelineRecord::from_manifest(text(item, JSON)?.as_bytes())
 }
 
@@ -361,7 +408,7 @@ pub(crate) fn s(text: &str) -> AttributeValue {
     AttributeValue::S(text.to_owned())
 }
 
-fn number(item: &ItemAttributes, name: &str) -> Result<u64> {
+pub(crate) fn number(item: &ItemAttributes, name: &str) -> Result<u64> {
     item.get(name)
         .and_then(|value| value.as_n().ok())
         .and_then(|text| text.parse().ok())
@@ -410,7 +457,7 @@ mod tests {
     }
 
     fn item(record: &str, all: &[(&str, AttributeValue)]) -> ItemAttributes {
-        let mut item = key("s", record);
+        let mut item = key(PIPELINE, "s", record);
         item.extend(
             all.iter()
                 .map(|(name, value)| ((*name).to_owned(), value.clone())),
@@ -426,8 +473,8 @@ mod tests {
             item(&lane("d2", 0), &[("Epoch", n(5)), ("Number", n(7))]),
             item(&lane("d1", 0), &[("Epoch", n(2)), ("Number", n(2))]),
             item(&keepalive("d2", 0), &[("Epoch", n(5)), ("Count", n(4))]),
-            positions("s", &at("d2", 0, in_slot), &reached("9")),
-            positions("s", &at("d1", 1, in_slot), &reached("99")),
+            positions(PIPELINE, "s", &at("d2", 0, in_slot), &reached("9")),
+            positions(PIPELINE, "s", &at("d1", 1, in_slot), &reached("99")),
         ];
 
         let StoredPipelineRecords { record, own } = read(&items).unwrap().unwrap();
@@ -497,7 +544,7 @@ mod tests {
             for (number, inside) in writes.slots {
                 lane.slots.insert(
                     number,
-                    read_positions(&positions("s", "r", &inside)).unwrap(),
+                    read_positions(&positions(PIPELINE, "s", "r", &inside)).unwrap(),
                 );
             }
             assert_eq!(lane.checkpoint(), checkpoint, "after {step}");

@@ -53,14 +53,14 @@ impl ConditionalUpdate {
 
     /// Requires that the item does not exist.
     pub(crate) fn require_absent(&mut self) {
-        let short = self.name(checkpoint_records::PIPELINE);
+        let short = self.name(checkpoint_records::RECORD);
         self.conditions
             .push(format!("attribute_not_exists({short})"));
     }
 
     /// Requires that the item does not exist, or that the attribute `name` equals one of `texts`.
     pub(crate) fn require_absent_or(&mut self, name: &str, texts: &[&str]) {
-        let pipeline = self.name(checkpoint_records::PIPELINE);
+        let record = self.name(checkpoint_records::RECORD);
         let short = self.name(name);
         let values: Vec<String> = (0..texts.len())
             .map(|index| format!(":or{index}"))
@@ -72,7 +72,7 @@ impl ConditionalUpdate {
                 .zip(texts.iter().map(|text| checkpoint_records::s(text))),
         );
         self.conditions.push(format!(
-            "(attribute_not_exists({pipeline}) OR {short} IN ({}))",
+            "(attribute_not_exists({record}) OR {short} IN ({}))",
             values.join(", ")
         ));
     }

@@ -60,6 +60,8 @@ struct DynamoTableClientInner {
     /// are being rotated, and retries.
     has_succeeded: OnceLock<()>,
     first_id: OnceLock<String>,
+    /// The name of the checkpoint table's partition key, as far as it is known.
+    checkpoint_key: Mutex<&'static str>,
     /// When the service's current outage was first noticed; `None` while the service answers.
     unavailable_since: Mutex<Option<Instant>>,
 }
@@ -82,6 +84,7 @@ impl DynamoTableClient {
             write_units: Mutex::default(),
             has_succeeded: OnceLock::new(),
             first_id: OnceLock::new(),
+            checkpoint_key: Mutex::new(crate::checkpoint_records::PIPELINE),
             unavailable_since: Mutex::default(),
         }))
     }
@@ -94,6 +97,15 @@ impl DynamoTableClient {
     /// Returns the table's name.
     pub fn table(&self) -> &str {
         &self.0.options.table
+    }
+
+    /// Returns the name of the checkpoint table's partition key: see [`crate::format_1`].
+    pub(crate) fn checkpoint_key(&self) -> &'static str {
+        *self.0.checkpoint_key.lock()
+    }
+
+    pub(crate) fn set_checkpoint_key(&self, name: &'static str) {
+        *self.0.checkpoint_key.lock() = name;
     }
 
     /// Returns the id that the table had when it was first described.

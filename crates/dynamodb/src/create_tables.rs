@@ -26,6 +26,7 @@ use crate::describe_table::{
     DynamoTableDescription, describe, {self},
 };
 use crate::errors::{AwsSdkError, DynamoErrorCause, cause};
+use crate::format_1;
 use crate::table_definition::{
     DynamoTableDefinition, KeyAttributeDefinition, MaxThroughput, SecondaryIndexDefinition,
 };
@@ -37,13 +38,13 @@ const READY_TIMEOUT: Duration = Duration::from_secs(600);
 /// create a table, and an emulator none.
 const POLL_PAUSES: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
 
-pub(crate) fn checkpoint_shape() -> DynamoTableDefinition {
+pub(crate) fn checkpoint_shape(key_name: &str) -> DynamoTableDefinition {
     let text = |name: &str| KeyAttributeDefinition {
         name: name.to_owned(),
         kind: 'S',
     };
     DynamoTableDefinition {
-        hash: text(PIPELINE),
+        hash: text(key_name),
         range: Some(text(RECORD)),
         expiry: None,
         stream: None,
@@ -59,12 +60,25 @@ pub(crate) async fn find_checkpoint_table(
     access: &DynamoTableClient,
 ) -> Result<Option<DynamoTableDescription>> {
     let name = &access.options().checkpoints;
-    match describe(access, name).await? {
-        Some(found) if !found.shape.has_key_of(&checkpoint_shape()) => Err(Error::config(format!(
-            "cannot use table {name} for checkpoints: the table has key {}, so another program uses it; set another \
+    let found = describe(access, name).await?;
+    let is_format_1 = found
+        .as_ref()
+        .is_some_and(|found| found.shape.hash.name == format_1::PARTITION_KEY);
+    let key_name = if is_format_1 {
+        format_1::PARTITION_KEY
+    } else {
+        PIPELINE
+    };
+    access.set_checkpoint_key(key_name);
+
+    match found {
+        Some(found) if !found.shape.has_key_of(&checkpoint_shape(key_name)) => {
+            Err(Error::config(format!(
+                "cannot use table {name} for checkpoints: the table has key {}, so another program uses it; set another \
              `checkpoint_table`",
-            found.shape.key()
-        ))),
+                found.shape.key()
+            )))
+        }
         found => Ok(found),
     }
 }
@@ -72,7 +86,8 @@ pub(crate) async fn find_checkpoint_table(
 /// Whether the table `name` is ready, and has the key of a checkpoint table.
 pub(crate) async fn is_checkpoint_table(access: &DynamoTableClient, name: &str) -> Result<bool> {
     let found = describe(access, name).await?;
-    Ok(found.is_some_and(|found| found.ready && found.shape.has_key_of(&checkpoint_shape())))
+    Ok(found
+        .is_some_and(|found| found.ready && found.shape.has_key_of(&checkpoint_shape(PIPELINE))))
 }
 
 /// Creates the checkpoint table unless it exists.
@@ -81,7 +96,9 @@ pub(crate) async fn checkpoint_table(access: &DynamoTableClient) -> Result<()> {
     match find_checkpoint_table(access).await? {
         Some(found) if found.ready => Ok(()),
         Some(_) => wait(access, name).await.map(drop),
-        None => make(access, name, &checkpoint_shape()).await.map(drop),
+        None => make(access, name, &checkpoint_shape(PIPELINE))
+            .await
+            .map(drop),
     }
 }
 
@@ -188,7 +205,11 @@ async fn warn_if_expiry_differs(access: &DynamoTableClient, source: &DynamoTable
 /// Records in the checkpoint table that the data table is being created.
 async fn mark_unfinished(access: &DynamoTableClient) -> Result<()> {
     let ours = &access.options().checkpoints;
-    let item = checkpoint_records::key(checkpoint_records::UNFINISHED, access.table());
+    let item = checkpoint_records::key(
+        access.checkpoint_key(),
+        checkpoint_records::UNFINISHED,
+        access.table(),
+    );
     let put = |client: Client| {
         client
             .put_item()
@@ -205,7 +226,11 @@ async fn mark_unfinished(access: &DynamoTableClient) -> Result<()> {
 /// Whether driftless began to create the data table and has not finished it.
 async fn is_unfinished(access: &DynamoTableClient) -> Result<bool> {
     let ours = &access.options().checkpoints;
-    let key = checkpoint_records::key(checkpoint_records::UNFINISHED, access.table());
+    let key = checkpoint_records::key(
+        access.checkpoint_key(),
+        checkpoint_records::UNFINISHED,
+        access.table(),
+    );
     let get = |client: Client| {
         client
             .get_item()
@@ -224,7 +249,11 @@ async fn is_unfinished(access: &DynamoTableClient) -> Result<bool> {
 /// Deletes the marker that [`mark_unfinished`] wrote.
 async fn mark_finished(access: &DynamoTableClient) -> Result<()> {
     let ours = &access.options().checkpoints;
-    let key = checkpoint_records::key(checkpoint_records::UNFINISHED, access.table());
+    let key = checkpoint_records::key(
+        access.checkpoint_key(),
+        checkpoint_records::UNFINISHED,
+        access.table(),
+    );
     let delete = |client: Client| {
         client
             .delete_item()

@@ -13,6 +13,7 @@ use driftless_core::conditional_sink::{CONFLICTS, ClaimedLane, StoredPipelineRec
 use driftless_core::control_record::ControlRecordStore;
 use driftless_core::error::{Error, ErrorKind, Result};
 use driftless_core::lane_ownership::LaneTakeover;
+use driftless_core::model::earlier_formats::is_mark;
 use driftless_core::model::{LaneClaim, LaneRecord, PipelineId, TopicPartition};
 use driftless_core::source::BoxedFuture;
 use futures_util::{TryStreamExt as _, stream};
@@ -24,8 +25,8 @@ use crate::conditional_update::ConditionalUpdate;
 use crate::connect::{DynamoTableClient, is_transient};
 use crate::errors::{DynamoErrorCause, cause, of_cause, of_reason};
 use crate::lane_writer::DynamoLaneWriter;
-use crate::read_checkpoints;
-use crate::transaction_builder::incomplete;
+use crate::transaction_builder::{self, incomplete};
+use crate::{format_1, read_checkpoints};
 
 /// Claims a lane. Returns `None` if another process has changed a record since it was read. `table_id` is the id of the
 /// data table. If a removed pipeline has left its reservation of the data table behind, `holder` names that pipeline.
@@ -48,6 +49,7 @@ pub(crate) async fn claim(
     }
     let version = stored.as_ref().map_or(0, |stored| stored.own.version) + 1;
     let mut manifest = ConditionalUpdate::of(checkpoint_records::key(
+        access.checkpoint_key(),
         claim.pipeline.as_str(),
         checkpoint_records::MAIN,
     ));
@@ -55,9 +57,17 @@ pub(crate) async fn claim(
     manifest.set("TableId", s(&table_id));
     manifest.set("Division", s(&division));
     manifest.set("Version", n(version));
-    match version {
-        1 => manifest.require_absent(),
-        _ => manifest.require("Version", n(version - 1)),
+    match stored.as_ref().map(|stored| &stored.own) {
+        None => manifest.require_absent(),
+        Some(own) if own.format_1.is_some() => {
+            manifest.require_absent();
+            if !store_inherited_slots(access, &claim.pipeline, own).await? {
+                return Ok(None);
+            }
+            let same = [("Version", n(own.version))];
+            actions.push(delete(access, claim.pipeline.as_str(), own.main(), &same)?);
+        }
+        Some(own) => manifest.require("Version", n(own.version)),
     }
     actions.push(manifest.action(&access.options().checkpoints)?);
     actions.push(lane_record(access, claim, takeover, &division)?);
@@ -94,6 +104,36 @@ pub(crate) async fn claim(
     }))
 }
 
+/// Gives the lanes of format 1 their own copies of the slots that they take from `base`, which changes no checkpoint.
+/// Returns false if another process has written one of these slots meanwhile.
+async fn store_inherited_slots(
+    access: &DynamoTableClient,
+    pipeline: &PipelineId,
+    own: &DynamoLedgerFields,
+) -> Result<bool> {
+    let Some(migration) = &own.format_1 else {
+        return Ok(true);
+    };
+    let name = pipeline.as_str();
+    for slots in migration.inherited.chunks(checkpoint_records::SLOTS) {
+        let mut actions = Vec::new();
+        for (record, positions) in slots {
+            let mut slot = ConditionalUpdate::of(checkpoint_records::key(
+                access.checkpoint_key(),
+                name,
+                record,
+            ));
+            slot.set("Positions", checkpoint_records::position_map(positions));
+            slot.require_absent();
+            actions.push(slot.action(&access.options().checkpoints)?);
+        }
+        if !write(access, "migrate the records of format 1", actions).await? {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
 /// Builds the action that raises the epoch of the claimed lane, or creates the lane's record.
 fn lane_record(
     access: &DynamoTableClient,
@@ -102,6 +142,7 @@ fn lane_record(
     division: &str,
 ) -> Result<TransactWriteItem> {
     let mut lane = ConditionalUpdate::of(checkpoint_records::key(
+        access.checkpoint_key(),
         claim.pipeline.as_str(),
         &checkpoint_records::lane(division, claim.lane),
     ));
@@ -157,7 +198,11 @@ fn delete(
         .collect();
     let mut delete = Delete::builder()
         .table_name(&access.options().checkpoints)
-        .set_key(Some(checkpoint_records::key(pipeline, record)))
+        .set_key(Some(checkpoint_records::key(
+            access.checkpoint_key(),
+            pipeline,
+            record,
+        )))
         .condition_expression(conditions.join(" AND "));
     for (name, value) in same {
         delete = delete
@@ -177,6 +222,7 @@ fn reserve(
     holder: Option<&str>,
 ) -> Result<TransactWriteItem> {
     let mut held = ConditionalUpdate::of(checkpoint_records::key(
+        access.checkpoint_key(),
         checkpoint_records::RESERVED,
         access.table(),
     ));
@@ -194,6 +240,7 @@ pub(crate) async fn note_table(
     id: &str,
 ) -> Result<()> {
     let mut record = ConditionalUpdate::of(checkpoint_records::key(
+        access.checkpoint_key(),
         pipeline.as_str(),
         checkpoint_records::MAIN,
     ));
@@ -273,7 +320,7 @@ async fn remove(
     stream::iter(records.cloned().map(Ok).collect::<Vec<_>>())
         .try_for_each_concurrent(AT_ONCE, |record| async move {
             let table = &access.options().checkpoints;
-            let key = checkpoint_records::key(pipeline.as_str(), &record);
+            let key = checkpoint_records::key(access.checkpoint_key(), pipeline.as_str(), &record);
             let delete = |client: Client| {
                 client
                     .delete_item()
@@ -305,6 +352,7 @@ pub(crate) async fn keepalive(
         .update_item()
         .table_name(&access.options().checkpoints)
         .set_key(Some(checkpoint_records::key(
+            access.checkpoint_key(),
             pipeline.as_str(),
             &checkpoint_records::keepalive(&stored.own.division, number),
         )))
@@ -337,7 +385,7 @@ pub(crate) async fn forget(
     actions.push(delete(
         access,
         pipeline.as_str(),
-        checkpoint_records::MAIN,
+        stored.own.main(),
         &[("Version", n(stored.own.version))],
     )?);
     if !stored.record.foreign {
@@ -361,6 +409,7 @@ fn release(access: &DynamoTableClient, pipeline: &PipelineId) -> Result<Transact
     let held = Delete::builder()
         .table_name(&access.options().checkpoints)
         .set_key(Some(checkpoint_records::key(
+            access.checkpoint_key(),
             checkpoint_records::RESERVED,
             access.table(),
         )))
@@ -374,48 +423,39 @@ fn release(access: &DynamoTableClient, pipeline: &PipelineId) -> Result<Transact
 
 impl ControlRecordStore for DynamoTableClient {
     fn load(&self) -> BoxedFuture<'_, Option<String>> {
-        Box::pin(async {
-            let table = &self.options().checkpoints;
-            let key = checkpoint_records::key(checkpoint_records::CONTROL, self.table());
-            let get = |client: Client| {
-                client
-                    .get_item()
-                    .table_name(table)
-                    .set_key(Some(key.clone()))
-                    .consistent_read(true)
-                    .send()
-            };
-            match self.try_send(get).await? {
-                Ok(answer) => answer
-                    .item
-                    .map(|item| checkpoint_records::text(&item, checkpoint_records::JSON))
-                    .transpose(),
-                Err(error) if cause(&error) == DynamoErrorCause::Missing => Ok(None),
-                Err(error) => Err(self.translate_error("read the control record", &error)),
-            }
-        })
+        Box::pin(read_checkpoints::control(self))
     }
 
     fn swap<'a>(&'a self, seen: Option<&'a str>, new: &'a str) -> BoxedFuture<'a, bool> {
         Box::pin(async move {
+            crate::create_tables::checkpoint_table(self).await?;
+            let table = &self.options().checkpoints;
+            let mut actions = Vec::new();
             let mut record = ConditionalUpdate::of(checkpoint_records::key(
+                self.checkpoint_key(),
                 checkpoint_records::CONTROL,
                 self.table(),
             ));
             record.set(checkpoint_records::JSON, s(new));
             match seen {
+                Some(seen) if is_mark(seen) => {
+                    record.require_absent();
+                    let name = format_1::mark_name(self.table());
+                    let mark =
+                        checkpoint_records::key(self.checkpoint_key(), &name, format_1::MAIN);
+                    actions.push(transaction_builder::delete(table, mark)?);
+                }
                 Some(seen) => record.require(checkpoint_records::JSON, s(seen)),
                 None => record.require_absent(),
             }
-            crate::create_tables::checkpoint_table(self).await?;
+            actions.push(record.action(table)?);
             // With one token for all attempts, DynamoDB reports success if only an answer was lost.
-            let action = record.action(&self.options().checkpoints)?;
             let token = uuid::Uuid::new_v4().to_string();
             let send = |client: Client| {
                 client
                     .transact_write_items()
                     .client_request_token(&token)
-                    .transact_items(action.clone())
+                    .set_transact_items(Some(actions.clone()))
                     .send()
             };
             let attempt = || async {

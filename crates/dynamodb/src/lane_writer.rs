@@ -129,7 +129,11 @@ impl LaneCommitSender for DynamoLaneWriter {
             }
         }
         let ours = &self.access.options().checkpoints;
-        let mut lane = ConditionalUpdate::of(checkpoint_records::key(&self.pipeline, &self.lane));
+        let mut lane = ConditionalUpdate::of(checkpoint_records::key(
+            self.access.checkpoint_key(),
+            &self.pipeline,
+            &self.lane,
+        ));
         lane.set("Number", n(commit.number));
         lane.set("Ahead", checkpoint_records::ahead(&writes.ahead));
         lane.require("Number", n(before));
@@ -139,7 +143,12 @@ impl LaneCommitSender for DynamoLaneWriter {
             let record = checkpoint_records::at(&self.division, self.number, *slot);
             actions.push(transaction_builder::put(
                 ours,
-                checkpoint_records::positions(&self.pipeline, &record, inside),
+                checkpoint_records::positions(
+                    self.access.checkpoint_key(),
+                    &self.pipeline,
+                    &record,
+                    inside,
+                ),
             )?);
         }
         let head = actions.len();
@@ -160,7 +169,11 @@ impl LaneCommitSender for DynamoLaneWriter {
                 .get_item()
                 .table_name(&self.access.options().checkpoints);
             request
-                .set_key(Some(checkpoint_records::key(&self.pipeline, &self.lane)))
+                .set_key(Some(checkpoint_records::key(
+                    self.access.checkpoint_key(),
+                    &self.pipeline,
+                    &self.lane,
+                )))
                 .consistent_read(true)
                 .send()
         };
@@ -211,7 +224,11 @@ impl DynamoLaneWriter {
             }
             let check = ConditionCheck::builder()
                 .table_name(&self.access.options().checkpoints)
-                .set_key(Some(checkpoint_records::key(&self.pipeline, &self.lane)))
+                .set_key(Some(checkpoint_records::key(
+                    self.access.checkpoint_key(),
+                    &self.pipeline,
+                    &self.lane,
+                )))
                 .condition_expression("#number = :before AND #epoch = :epoch")
                 .expression_attribute_names("#epoch", "Epoch")
                 .expression_attribute_names("#number", "Number")

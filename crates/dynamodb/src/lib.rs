@@ -33,6 +33,7 @@ mod cost_estimate;
 mod create_tables;
 mod describe_table;
 mod errors;
+mod format_1;
 mod iam_policy;
 mod item_codec;
 mod key_codec;

@@ -48,7 +48,10 @@ pub(crate) async fn findings(
                     |table| table.shape.clone(),
                 ),
             ),
-            IamResource::Checkpoints => (&options.checkpoints, create_tables::checkpoint_shape()),
+            IamResource::Checkpoints => (
+                &options.checkpoints,
+                create_tables::checkpoint_shape(access.checkpoint_key()),
+            ),
             IamResource::Stream if options.changes == DynamoCaptureSetting::Compare => continue,
             IamResource::Stream => {
                 match try_stream(access, table).await {

@@ -13,11 +13,71 @@ use driftless_core::model::PipelineId;
 use crate::checkpoint_records::{
     DynamoLaneRecord, DynamoLedgerFields, SLOTS, s, {self},
 };
-use crate::connect::DynamoTableClient;
-use crate::create_tables;
-use crate::errors::{DynamoErrorCause, cause};
+use crate::connect::{DynamoTableClient, SdkResult};
+use crate::errors::{AwsSdkError, DynamoErrorCause, cause};
 use crate::row_body::ItemAttributes;
 use crate::transaction_builder::incomplete;
+use crate::{create_tables, format_1};
+
+/// Sends a request that names the checkpoint table's partition key. If the table refuses the name, tries the other one
+/// that such a table can have. A reader may lack the right to describe the table.
+async fn send_with_key<T, E: AwsSdkError, F: Future<Output = SdkResult<T, E>>>(
+    access: &DynamoTableClient,
+    request: impl Fn(Client, &'static str) -> F,
+) -> Result<SdkResult<T, E>> {
+    let key_name = access.checkpoint_key();
+    let answer = access.try_send(|client| request(client, key_name)).await?;
+    if !matches!(&answer, Err(error) if cause(error) == DynamoErrorCause::InvalidRequest) {
+        return Ok(answer);
+    }
+
+    let other = match key_name {
+        format_1::PARTITION_KEY => checkpoint_records::PIPELINE,
+        _ => format_1::PARTITION_KEY,
+    };
+    let second = access.try_send(|client| request(client, other)).await?;
+    if second.is_ok() {
+        access.set_checkpoint_key(other);
+    }
+    Ok(second)
+}
+
+/// Reads the control record of the data table: see [`driftless_core::control_record::ControlRecordStore::load`].
+pub(crate) async fn control(access: &DynamoTableClient) -> Result<Option<String>> {
+    let read = || control_item(access, checkpoint_records::CONTROL, access.table());
+    let mut stored = read().await?;
+    if stored.is_none() && access.checkpoint_key() == format_1::PARTITION_KEY {
+        let mark_name = format_1::mark_name(access.table());
+        if let Some(mark) = control_item(access, &mark_name, format_1::MAIN).await? {
+            return format_1::read_mark(&mark).map(Some);
+        }
+        // Another process may have just replaced the mark.
+        stored = read().await?;
+    }
+    stored
+        .map(|item| checkpoint_records::text(&item, checkpoint_records::JSON))
+        .transpose()
+}
+
+async fn control_item(
+    access: &DynamoTableClient,
+    name: &str,
+    record: &str,
+) -> Result<Option<ItemAttributes>> {
+    let get = |client: Client, key_name: &'static str| {
+        client
+            .get_item()
+            .table_name(&access.options().checkpoints)
+            .set_key(Some(checkpoint_records::key(key_name, name, record)))
+            .consistent_read(true)
+            .send()
+    };
+    match Box::pin(send_with_key(access, get)).await? {
+        Ok(answer) => Ok(answer.item),
+        Err(error) if cause(&error) == DynamoErrorCause::Missing => Ok(None),
+        Err(error) => Err(access.translate_error("read the control record", &error)),
+    }
+}
 
 /// Reads everything that is stored about `pipeline`; `None` if there is nothing.
 ///
@@ -32,18 +92,18 @@ pub(crate) async fn read(
     let mut items = Vec::new();
     let mut start = None::<ItemAttributes>;
     loop {
-        let query = |client: Client| {
+        let query = |client: Client, key_name: &'static str| {
             client
                 .query()
                 .table_name(&access.options().checkpoints)
                 .consistent_read(true)
                 .key_condition_expression("#pipeline = :pipeline")
-                .expression_attribute_names("#pipeline", checkpoint_records::PIPELINE)
+                .expression_attribute_names("#pipeline", key_name)
                 .expression_attribute_values(":pipeline", s(pipeline.as_str()))
                 .set_exclusive_start_key(start.clone())
                 .send()
         };
-        let answer = match access.try_send(query).await? {
+        let answer = match Box::pin(send_with_key(access, query)).await? {
             Ok(answer) => answer,
             Err(error) if cause(&error) == DynamoErrorCause::Missing && has_claimed => {
                 return Err(Error::refused(format!(
@@ -79,7 +139,11 @@ pub(crate) async fn lane(
     let get = |record: &String| {
         let get = Get::builder().table_name(&access.options().checkpoints);
         let get = get
-            .set_key(Some(checkpoint_records::key(pipeline.as_str(), record)))
+            .set_key(Some(checkpoint_records::key(
+                access.checkpoint_key(),
+                pipeline.as_str(),
+                record,
+            )))
             .build()
             .map_err(|_| incomplete())?;
         Ok(TransactGetItem::builder().get(get).build())
@@ -149,10 +213,11 @@ pub(crate) async fn neighbours(
                 .scan()
                 .table_name(&access.options().checkpoints)
                 .consistent_read(true)
-                .filter_expression("#record = :one OR #pipeline = :held")
+                .filter_expression("#record IN (:one, :earlier) OR #pipeline = :held")
                 .expression_attribute_names("#record", checkpoint_records::RECORD)
-                .expression_attribute_names("#pipeline", checkpoint_records::PIPELINE)
+                .expression_attribute_names("#pipeline", access.checkpoint_key())
                 .expression_attribute_values(":one", s(checkpoint_records::MAIN))
+                .expression_attribute_values(":earlier", s(format_1::MAIN))
                 .expression_attribute_values(":held", s(checkpoint_records::RESERVED))
                 .set_exclusive_start_key(start.clone())
                 .send()
@@ -166,7 +231,7 @@ pub(crate) async fn neighbours(
                     .and_then(|text| text.as_s().ok())
                     .map_or("", String::as_str)
             };
-            let name = text(checkpoint_records::PIPELINE);
+            let name = text(access.checkpoint_key());
             if name.starts_with('!') {
                 // The filter also finds the marker `UNFINISHED` of a table that is named `manifest`.
                 if name == checkpoint_records::RESERVED

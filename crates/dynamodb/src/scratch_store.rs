@@ -46,7 +46,7 @@ impl ScratchStoreFactory for DynamoTableClient {
             let scratch = DynamoTableClient::new(&options);
             Box::pin(create_tables::checkpoint_table(&scratch)).await?;
 
-            let mut item = checkpoint_records::key(MARK, name);
+            let mut item = checkpoint_records::key(checkpoint_records::PIPELINE, MARK, name);
             item.insert(
                 checkpoint_records::JSON.to_owned(),
                 AttributeValue::S(mark.to_owned()),
@@ -147,7 +147,11 @@ async fn mark_of(access: &DynamoTableClient, name: &str) -> Result<Option<String
         client
             .get_item()
             .table_name(&table)
-            .set_key(Some(checkpoint_records::key(MARK, name)))
+            .set_key(Some(checkpoint_records::key(
+                checkpoint_records::PIPELINE,
+                MARK,
+                name,
+            )))
             .consistent_read(true)
             .send()
     };

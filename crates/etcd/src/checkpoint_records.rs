@@ -54,12 +54,14 @@ pub struct EtcdLaneRecord {
 pub struct EtcdLedgerFields {
     /// The etcd revision at which the pipeline's record was last written. Each claim writes the record.
     pub revision: i64,
+    /// Whether the manifest is still at its key of format 1.
+    pub is_format_1: bool,
 }
 
 /// Builds the keys of a pipeline's records.
 #[derive(Clone, Debug)]
 pub(crate) struct PipelineRecordKeys {
-    name: String,
+    pub(crate) name: String,
 }
 
 /// Builds the keys of a lane's records.
@@ -121,7 +123,17 @@ impl PipelineRecordKeys {
         manifest: &PbKeyValue,
         rows: &[PbKeyValue],
     ) -> Result<StoredPipelineRecords<EtcdLedgerFields>> {
-        let mut record = PipelineRecord::from_manifest(&manifest.value)?;
+        let record = PipelineRecord::from_manifest(&manifest.value)?;
+        self.read_lanes(record, manifest, rows)
+    }
+
+    /// The same for a `record` that is already decoded from the row of its manifest.
+    pub(crate) fn read_lanes(
+        &self,
+        mut record: PipelineRecord,
+        manifest: &PbKeyValue,
+        rows: &[PbKeyValue],
+    ) -> Result<StoredPipelineRecords<EtcdLedgerFields>> {
         for (number, lane) in (0..).zip(&mut record.lanes) {
             let names = self.lane(record.floor, number);
             let root = names.all();
@@ -137,6 +149,7 @@ impl PipelineRecordKeys {
             record,
             own: EtcdLedgerFields {
                 revision: manifest.mod_revision,
+                is_format_1: manifest.key != self.pipeline(),
             },
         })
     }
@@ -264,7 +277,7 @@ fn number(value: &[u8]) -> Result<u64> {
         .ok_or_else(damaged)
 }
 
-fn under(rest: &str) -> Vec<u8> {
+pub(crate) fn under(rest: &str) -> Vec<u8> {
     [OURS, rest.as_bytes()].concat()
 }
 
@@ -334,7 +347,13 @@ mod tests {
         .manifest();
         let read = |rows: Vec<_>| names.read(&row(names.pipeline(), manifest.as_bytes()), &rows);
         let known = read(rows.clone()).unwrap();
-        assert_eq!(known.own, EtcdLedgerFields { revision: 9 });
+        assert_eq!(
+            known.own,
+            EtcdLedgerFields {
+                revision: 9,
+                is_format_1: false
+            }
+        );
         let record = known.record;
         assert_eq!(
             record.lanes[0],

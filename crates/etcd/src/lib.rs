@@ -30,6 +30,7 @@ mod checkpoint_records;
 mod config_keys;
 mod connect;
 mod errors;
+mod format_1;
 mod item_codec;
 mod key_codec;
 mod lane_writer;

@@ -15,6 +15,7 @@ use driftless_core::control_record::{ControlRecord, ControlRecordStore};
 use driftless_core::convert::ItemSizeLimit;
 use driftless_core::error::{Error, ErrorKind, Result};
 use driftless_core::lane_ownership::LaneTakeover;
+use driftless_core::model::earlier_formats::is_mark;
 use driftless_core::model::{
     DataLayout, LaneClaim, PipelineId, PipelineRecord, SourceTable, versioned_document,
 };
@@ -27,6 +28,7 @@ use crate::checkpoint_records::{
     EtcdLaneRecord, EtcdLedgerFields, LaneRecordKeys, PipelineRecordKeys, SLOTS, {self},
 };
 use crate::connect::EtcdCluster;
+use crate::format_1;
 use crate::key_codec::{EtcdKeyCodec, overlap, span};
 use crate::lane_writer::EtcdLaneWriter;
 use crate::lease_grants::LeaseGrantCache;
@@ -70,17 +72,25 @@ impl EtcdDestinationPrefix {
     async fn refuse_promoted_overlap(&self) -> Result<()> {
         let options = self.cluster.options();
         let root = checkpoint_records::control("");
-        let all = self.cluster.ask("read the control records", |live| {
-            live.get(root.clone(), GetOptions::new().with_prefix())
-        });
-        for row in all.await?.0.kvs {
-            let other = String::from_utf8_lossy(&row.key[root.len()..]);
+        let txn = get_prefixes([root.clone(), format_1::mark_key("")]);
+        let answer = self
+            .cluster
+            .ask("read the control records", |live| live.txn(txn.clone()));
+
+        for row in ranges(answer.await?).concat() {
+            let (other, text) = match row.key.strip_prefix(&root[..]) {
+                Some(prefix) => (
+                    String::from_utf8_lossy(prefix).into_owned(),
+                    String::from_utf8_lossy(&row.value).into_owned(),
+                ),
+                None => format_1::read_mark(&row)?,
+            };
             if other != options.prefix
                 && overlap(
                     &span(options.layout, &options.prefix),
                     &span(options.layout, &other),
                 )
-                && SiteRecord::of(&versioned_document::decode::<ControlRecord>(&row.value)?)?
+                && SiteRecord::of(&ControlRecord::decode(&text)?)?
                     .is_some_and(|record| record.is_primary())
             {
                 let what = format!(
@@ -139,7 +149,12 @@ impl CheckpointStore for EtcdDestinationPrefix {
         let attempt = format!("read the record of pipeline {pipeline}");
         let names = PipelineRecordKeys::new(pipeline);
         let lanes = TxnOp::get(names.lanes(), Some(GetOptions::new().with_prefix()));
-        let txn = Txn::new().and_then([TxnOp::get(names.pipeline(), None), lanes]);
+        let txn = Txn::new().and_then([
+            TxnOp::get(names.pipeline(), None),
+            lanes,
+            TxnOp::get(format_1::manifest_key(&names), None),
+            TxnOp::get(format_1::base_key(&names), None),
+        ]);
         let answer = self
             .cluster
             .ask(&attempt, |live| live.txn(txn.clone()))
@@ -148,30 +163,38 @@ impl CheckpointStore for EtcdDestinationPrefix {
         let mut next = || found.next().unwrap_or_default();
         let manifest = next().pop();
         let lanes = next();
-        manifest
-            .map(|manifest| names.read(&manifest, &lanes))
-            .transpose()
-            .map_err(|error| error.during(&attempt))
+        let stored = match (manifest, next().pop()) {
+            (Some(manifest), _) => names.read(&manifest, &lanes),
+            (None, Some(manifest)) => format_1::read(&manifest, next().first())
+                .and_then(|record| names.read_lanes(record, &manifest, &lanes)),
+            (None, None) => return Ok(None),
+        };
+        stored.map(Some).map_err(|error| error.during(&attempt))
     }
 
     async fn neighbours(&self, pipeline: &PipelineId) -> Result<NeighbourPipelines<i64>> {
         let attempt = "read the records of all pipelines";
-        let asked = self.cluster.ask(attempt, |live| {
-            live.get(
-                checkpoint_records::pipelines(),
-                GetOptions::new().with_prefix(),
-            )
-        });
+        let roots = [checkpoint_records::pipelines(), format_1::streams()];
+        let txn = get_prefixes(roots.clone());
+        let asked = self.cluster.ask(attempt, |live| live.txn(txn.clone()));
         let answer = asked.await?;
         let proof = answer
             .header()
             .map_or(0, etcd_client::ResponseHeader::revision);
         let options = self.cluster.options();
-        let ours = PipelineRecordKeys::new(pipeline).pipeline();
+        let ours = PipelineRecordKeys::new(pipeline).name;
+        let marks = format_1::mark_key("");
         let here = span(options.layout, &options.prefix);
         let mut pipelines = Vec::new();
 
-        for row in answer.0.kvs.iter().filter(|row| row.key != ours) {
+        for row in ranges(answer).concat() {
+            let name = roots
+                .iter()
+                .find_map(|root| row.key.strip_prefix(&root[..]))
+                .unwrap_or_default();
+            if name == ours.as_bytes() || row.key.starts_with(&marks) {
+                continue;
+            }
             let other =
                 PipelineRecord::from_manifest(&row.value).map_err(|error| error.during(attempt))?;
             let layout = if other.scope.layout.starts_with("raw ") {
@@ -180,10 +203,6 @@ impl CheckpointStore for EtcdDestinationPrefix {
                 DataLayout::Cluster
             };
             if overlap(&here, &span(layout, &other.target)) {
-                let name = row
-                    .key
-                    .strip_prefix(&checkpoint_records::pipelines()[..])
-                    .unwrap_or_default();
                 pipelines.push((
                     percent_encoding::percent_decode(name)
                         .decode_utf8_lossy()
@@ -262,13 +281,11 @@ impl CheckpointStore for EtcdDestinationPrefix {
     ) -> Result<bool> {
         let names = PipelineRecordKeys::new(pipeline);
         let lanes = TxnOp::delete(names.lanes(), Some(DeleteOptions::new().with_prefix()));
+        let mut ops = vec![TxnOp::delete(names.pipeline(), None), lanes];
+        ops.extend(format_1::remove(&names));
         let txn = Txn::new()
-            .when([Compare::mod_revision(
-                names.pipeline(),
-                CompareOp::Equal,
-                known.own.revision,
-            )])
-            .and_then([TxnOp::delete(names.pipeline(), None), lanes]);
+            .when([is_unchanged(&names, known.own)])
+            .and_then(ops);
         Ok(self
             .cluster
             .write(&format!("forget pipeline {pipeline}"), txn)
@@ -285,6 +302,22 @@ impl CheckpointStore for EtcdDestinationPrefix {
     }
 }
 
+/// Builds a transaction that reads all keys under each of `prefixes`.
+fn get_prefixes(prefixes: [Vec<u8>; 2]) -> Txn {
+    let get = |prefix| TxnOp::get(prefix, Some(GetOptions::new().with_prefix()));
+    Txn::new().and_then(prefixes.map(get))
+}
+
+/// Builds the condition that a manifest is as it was read.
+fn is_unchanged(names: &PipelineRecordKeys, read: EtcdLedgerFields) -> Compare {
+    let key = if read.is_format_1 {
+        format_1::manifest_key(names)
+    } else {
+        names.pipeline()
+    };
+    Compare::mod_revision(key, CompareOp::Equal, read.revision)
+}
+
 /// Builds the transaction of a claim. It writes the manifest, and its last operation reads the keys of `lane`.
 fn claim_txn(
     claim: &LaneClaim,
@@ -297,9 +330,7 @@ fn claim_txn(
     let names = PipelineRecordKeys::new(&claim.pipeline);
     let mut compares = vec![match known {
         None => Compare::version(names.pipeline(), CompareOp::Equal, 0),
-        Some(known) => {
-            Compare::mod_revision(names.pipeline(), CompareOp::Equal, known.own.revision)
-        }
+        Some(known) => is_unchanged(&names, known.own),
     }];
     // This condition holds only if no pipeline was created or claimed after `revision`.
     let unchanged = |revision| {
@@ -330,6 +361,9 @@ fn claim_txn(
         takeover.record.manifest(),
         None,
     )];
+    if known.is_some_and(|known| known.own.is_format_1) {
+        ops.extend(format_1::remove(&names));
+    }
     if let Some(known) = known.filter(|_| takeover.resets) {
         let old = [
             &names.lanes()[..],
@@ -362,30 +396,36 @@ fn claim_txn(
 impl ControlRecordStore for EtcdCluster {
     fn load(&self) -> BoxedFuture<'_, Option<String>> {
         Box::pin(async {
-            let key = checkpoint_records::control(&self.options().prefix);
-            let mut answer = self
-                .ask("read the control record", |live| {
-                    live.get(key.clone(), GetOptions::new())
-                })
-                .await?;
-            answer
-                .0
-                .kvs
-                .pop()
-                .map(|row| String::from_utf8(row.value).map_err(|_| versioned_document::damaged()))
-                .transpose()
+            let prefix = &self.options().prefix;
+            let keys = [
+                checkpoint_records::control(prefix),
+                format_1::mark_key(prefix),
+            ];
+            let txn = Txn::new().and_then(keys.clone().map(|key| TxnOp::get(key, None)));
+            let answer = self.ask("read the control record", |live| live.txn(txn.clone()));
+
+            match ranges(answer.await?).into_iter().flatten().next() {
+                None => Ok(None),
+                Some(row) if row.key == keys[0] => String::from_utf8(row.value)
+                    .map(Some)
+                    .map_err(|_| versioned_document::damaged()),
+                Some(mark) => Ok(Some(format_1::read_mark(&mark)?.1)),
+            }
         })
     }
 
     fn swap<'a>(&'a self, seen: Option<&'a str>, new: &'a str) -> BoxedFuture<'a, bool> {
         let key = checkpoint_records::control(&self.options().prefix);
+        let mut ops = vec![TxnOp::put(key.clone(), new, None)];
         let unchanged = match seen {
-            Some(seen) => Compare::value(key.clone(), CompareOp::Equal, seen),
-            None => Compare::version(key.clone(), CompareOp::Equal, 0),
+            Some(seen) if is_mark(seen) => {
+                ops.extend(format_1::remove_mark(&self.options().prefix));
+                Compare::version(key, CompareOp::Equal, 0)
+            }
+            Some(seen) => Compare::value(key, CompareOp::Equal, seen),
+            None => Compare::version(key, CompareOp::Equal, 0),
         };
-        let txn = Txn::new()
-            .when([unchanged])
-            .and_then([TxnOp::put(key, new, None)]);
+        let txn = Txn::new().when([unchanged]).and_then(ops);
         Box::pin(async { Ok(self.write("write the control record", txn).await?.is_some()) })
     }
 }

@@ -58,6 +58,14 @@ pub(crate) struct PartitionPosition {
 impl PartitionPosition {
     /// Encodes this point as a [`Position`].
     pub(crate) fn position(self) -> Position {
+        // Only a record of format 1 has no epoch. Destinations have stored its position without one.
+        if let RecordSequenceNumber {
+            epoch: 0,
+            sequence: sequence @ 1..,
+        } = self.serial
+        {
+            return Position::at(format!("{sequence:015}/{:015}", self.offset));
+        }
         Position::at(format!(
             "{:017}/{:015}/{:015}",
             self.serial.epoch, self.serial.sequence, self.offset
@@ -66,10 +74,10 @@ impl PartitionPosition {
 
     /// The inverse of [`Self::position`]. Returns `None` if `position` is not a position in a topic.
     pub(crate) fn of(position: &Position) -> Option<Self> {
-        let (epoch, rest) = std::str::from_utf8(position.boundary()?)
+        let (serial, offset) = std::str::from_utf8(position.boundary()?)
             .ok()?
-            .split_once('/')?;
-        let (sequence, offset) = rest.split_once('/')?;
+            .rsplit_once('/')?;
+        let (epoch, sequence) = serial.split_once('/').unwrap_or(("0", serial));
         let serial = RecordSequenceNumber {
             epoch: epoch.parse().ok()?,
             sequence: sequence.parse().ok()?,
@@ -123,7 +131,12 @@ pub(crate) struct TopicOwnerRecord {
 impl TopicCaptureState {
     /// Decodes the value of the record [`STATE`].
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self> {
-        let state: Self = versioned_document::decode(bytes).map_err(|error| {
+        let decoded = match versioned_document::format_of(bytes) {
+            Ok(1) => crate::format_1::convert_state(bytes)
+                .and_then(|json| versioned_document::decode(json.as_bytes())),
+            _ => versioned_document::decode(bytes),
+        };
+        let state: Self = decoded.map_err(|error| {
             if error.kind() == ErrorKind::Corrupt {
                 broken()
             } else {

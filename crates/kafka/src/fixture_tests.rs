@@ -23,7 +23,7 @@ fn topics() -> Vec<Value> {
     let paths = entries.map(|entry| entry.unwrap().path());
 
     let mut all = Vec::new();
-    for release in paths.filter(|path| path.is_dir()) {
+    for release in paths.filter(|path| path.join("SHA256SUMS").exists()) {
         for format in ["json", "binary", "encrypted"] {
             let bytes = std::fs::read(release.join(format!("topic-{format}.json"))).unwrap();
             all.push(serde_json::from_slice(&bytes).unwrap());
@@ -84,25 +84,42 @@ fn change_of(header: &KafkaRecordHeader<'_>, value: &[u8]) -> Value {
 fn topics_of_each_release_give_their_state_and_changes() {
     for topic in topics() {
         let state = TopicCaptureState::decode(&state_of(&topic)).unwrap();
-        let record = state.record(&PipelineId::new("capture")).unwrap();
-        assert!(state.is_whole && state.contents == "cluster", "{state:?}");
-        assert!(!record.frontier().tail().is_empty(), "{record:?}");
+        assert_state_and_changes(&topic, &state);
+    }
+}
 
-        let mut seal = sealer(&topic, "", &state.identity);
-        let mut changes = Vec::new();
-        let mut last = RecordSequenceNumber::default();
-        for record in topic["records"].as_array().unwrap() {
-            let (serial, header, value) = open(&mut seal, record);
-            assert!(serial > last);
-            last = serial;
+fn assert_state_and_changes(topic: &Value, state: &TopicCaptureState) {
+    let record = state.record(&PipelineId::new("capture")).unwrap();
+    assert!(state.is_whole && state.contents == "cluster", "{state:?}");
+    assert!(!record.frontier().tail().is_empty(), "{record:?}");
 
-            let header = KafkaRecordHeader::decode(&header).unwrap();
-            if header.effect != KafkaRecordOperation::Tombstone {
-                changes.push(change_of(&header, &value));
-            }
+    let mut seal = sealer(topic, "", &state.identity);
+    let mut changes = Vec::new();
+    let mut last = RecordSequenceNumber::default();
+    for record in topic["records"].as_array().unwrap() {
+        let (serial, header, value) = open(&mut seal, record);
+        assert!(serial > last);
+        last = serial;
+
+        let header = KafkaRecordHeader::decode(&header).unwrap();
+        if header.effect != KafkaRecordOperation::Tombstone {
+            changes.push(change_of(&header, &value));
         }
-        assert_eq!(Value::from(changes), topic["changes"]);
-        assert_eq!(last, state.ends[0].serial);
+    }
+    assert_eq!(Value::from(changes), topic["changes"]);
+    assert_eq!(last, state.ends[0].serial);
+}
+
+#[test]
+fn topics_of_format_1_give_their_state_and_changes() {
+    let fixtures = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/fixtures/unreleased");
+    for format in ["json", "binary"] {
+        let file = fixtures.join(format!("a6b13a37/topic-{format}.json"));
+        let topic: Value = serde_json::from_slice(&std::fs::read(file).unwrap()).unwrap();
+        let state = bytes(&topic["state"]["value"]);
+
+        assert!(crate::format_1::is_state_record(STATE, &state));
+        assert_state_and_changes(&topic, &TopicCaptureState::decode(&state).unwrap());
     }
 }
 

@@ -28,6 +28,7 @@ mod config_keys;
 mod connect;
 #[cfg(test)]
 mod fixture_tests;
+mod format_1;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzzing;
 mod item_codec;

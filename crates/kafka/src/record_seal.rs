@@ -158,6 +158,15 @@ impl RecordSealer {
         value: &'a [u8],
         plain: &'a mut Vec<u8>,
     ) -> Option<UnsealedRecord<'a>> {
+        if self.key.is_none()
+            && let Some(serial) = crate::format_1::convert_header(header, plain)
+        {
+            return Some(UnsealedRecord {
+                serial,
+                header: plain,
+                value,
+            });
+        }
         let (epoch, rest) = header.strip_prefix(&[VERSION])?.split_first_chunk()?;
         let (sequence, sealed) = rest.split_first_chunk()?;
         let serial = RecordSequenceNumber {

@@ -7,6 +7,7 @@
 //! The crate is pure. The program reads the sites and carries out the actions; `tests/model`
 //! does the same for every order of commands, crashes and faults.
 
+mod earlier_promotion;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzzing;
 mod record;

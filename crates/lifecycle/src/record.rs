@@ -9,7 +9,8 @@ use driftless_core::model::versioned_document;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use crate::site_identity::SiteReference;
+use crate::earlier_promotion;
+use crate::site_identity::{BySite, ConfiguredSite, SitePair, SiteReference};
 use crate::timeline::Timeline;
 
 /// Says that a timeline exists, and where its primary is. Sites, machines and backups keep these.
@@ -64,11 +65,26 @@ pub enum ReplicaEnrollmentKind {
 }
 
 impl SiteRecord {
-    /// Returns the site's record in `control`, if it has one.
+    /// Returns the record in `control` of a backend that need not be a site of the reader's file, if it has one.
     ///
     /// # Errors
     /// Corrupt, if it is damaged.
     pub fn of(control: &ControlRecord) -> Result<Option<Self>> {
+        let unknown = SitePair {
+            pipeline: String::new(),
+            addresses: BySite::from_fn(|_| "an unknown address".to_owned()),
+        };
+        Self::at(control, &unknown.location(ConfiguredSite::Dst))
+    }
+
+    /// Returns the record in `control` of the site at `location`, if it has one.
+    ///
+    /// # Errors
+    /// Corrupt, if it is damaged.
+    pub fn at(control: &ControlRecord, location: &SiteReference) -> Result<Option<Self>> {
+        if let (None, Some(state)) = (&control.site, &control.earlier_site) {
+            return Ok(Some(earlier_promotion::site_record(state, location)));
+        }
         let record = control.site.as_ref().map(Self::deserialize).transpose();
         record.map_err(|_| versioned_document::damaged())
     }

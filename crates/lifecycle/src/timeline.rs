@@ -10,6 +10,7 @@ use std::hash::{Hash, Hasher};
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
+use crate::earlier_promotion;
 use crate::site_identity::SiteReference;
 use crate::timeline_ancestry::TimelineForkPoint;
 
@@ -139,7 +140,7 @@ impl Timeline {
 
     /// Whether this timeline was begun in the knowledge of `other`, and so replaces it.
     pub fn supersedes(&self, other: &Self) -> bool {
-        self.supersedes.contains(&other.id)
+        self.supersedes.contains(&other.id) || earlier_promotion::is_later(self, other)
     }
 
     /// Whether this is the timeline `id`, or supersedes it.

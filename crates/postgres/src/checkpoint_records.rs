@@ -10,10 +10,14 @@
 //! | `fitted` | raw table | the last definition from the source whose columns have their values in all rows |
 //! | `beat` | lane and epoch | keepalives of the owner while no commit lands, see `sink::keepalive` |
 
+mod format_1;
+
 use driftless_core::error::Result;
+use driftless_core::model::earlier_formats::{PROMOTION_MARK, control_text_of_mark};
 use driftless_core::model::{LaneRecord, PartitionId, PipelineId, PipelineRecord};
 use tokio_postgres::Client;
 
+use self::format_1::Format1Reading;
 use crate::destination::destination_session::{get, unsigned};
 use crate::errors::translate;
 use crate::session::{QueryParameters, TypedQueries as _};
@@ -49,21 +53,62 @@ const PRESENT: &str = "\
 const BEGIN_READ: &str =
     "begin isolation level repeatable read read only; set local lock_timeout = '5s'";
 
-/// Returns two flags: whether the tables with the pipelines' records exist, and whether the others do. A replica is
-/// whole without those, and the next claim creates them again.
-async fn present(client: &Client) -> Result<(bool, bool)> {
-    let row = client.row(PRESENT, &[]).await;
-    let row =
-        row.map_err(|error| translate(&error, "look for driftless' records in the destination"))?;
-    Ok((get(&row, 0)?, get(&row, 1)?))
+/// The statements that read a pipeline's record. Their parameter is its name.
+struct RecordQueries {
+    manifest: &'static str,
+    lanes: &'static str,
+    positions: &'static str,
 }
 
-/// Returns whether all of driftless' tables exist.
+const QUERIES: RecordQueries = RecordQueries {
+    manifest: "select manifest::text from driftless.pipeline where name = $1",
+    lanes: "select lane, epoch, number from driftless.lane where pipeline = $1",
+    positions: "select lane, partition, position from driftless.position where pipeline = $1",
+};
+
+/// Which of driftless' tables exist.
+struct PresentTables {
+    has_records: bool,
+    /// A replica is whole without the other tables, and the next claim creates them again.
+    has_others: bool,
+    has_format_1: bool,
+}
+
+async fn present(client: &Client) -> Result<PresentTables> {
+    let text = format!("{PRESENT}, {}", format_1::IS_PRESENT);
+    let row = client.row(&text, &[]).await;
+    let row =
+        row.map_err(|error| translate(&error, "look for driftless' records in the destination"))?;
+    Ok(PresentTables {
+        has_records: get(&row, 0)?,
+        has_others: get(&row, 1)?,
+        has_format_1: get(&row, 2)?,
+    })
+}
+
+/// Returns whether all of driftless' tables exist, in today's format.
 ///
 /// # Errors
 /// Connection errors.
 pub(crate) async fn is_complete(client: &Client) -> Result<bool> {
-    Ok(present(client).await? == (true, true))
+    let tables = present(client).await?;
+    Ok(tables.has_records && tables.has_others && !tables.has_format_1)
+}
+
+/// Creates the missing tables, and migrates the records of an earlier format. Runs in the caller's transaction, which
+/// has taken [`LOCK_TABLES`].
+pub(crate) async fn create(client: &Client) -> Result<()> {
+    let (created, tables) = tokio::join!(client.batch_execute(CREATE), present(client));
+    created.map_err(|error| {
+        translate(
+            &error,
+            "create the schema `driftless` and its tables in the destination",
+        )
+    })?;
+    if tables?.has_format_1 {
+        format_1::migrate(client).await?;
+    }
+    Ok(())
 }
 
 /// Finds a running pipeline that copies into this database from the source `$1` (a prefix of partition names). A
@@ -107,14 +152,18 @@ pub(crate) async fn feeder(client: &Client, prefix: &str) -> Result<Option<Strin
 /// Config for records of a format that this program does not know; Corrupt for records that contradict themselves.
 pub async fn inspect(client: &Client, pipeline: &PipelineId) -> Result<Option<PipelineRecord>> {
     let broken = |error| translate(&error, format!("read the records of pipeline {pipeline}"));
-    let (has_records, has_keepalives) = present(client).await?;
-    if !has_records {
+    let tables = present(client).await?;
+    if tables.has_format_1 {
+        if let Format1Reading::Read(record) = format_1::inspect(client, pipeline).await? {
+            return Ok(record);
+        }
+    } else if !tables.has_records {
         return Ok(None);
     }
     client.send(BEGIN_READ);
     let keepalives = async {
         let text = "select lane, epoch, beat from driftless.beat where pipeline = $1";
-        if has_keepalives {
+        if tables.has_others {
             client.rows(text, &[&pipeline.as_str()]).await
         } else {
             Ok(Vec::new())
@@ -147,21 +196,20 @@ pub async fn inspect(client: &Client, pipeline: &PipelineId) -> Result<Option<Pi
 /// Like [`inspect`], but runs in the caller's transaction and does not read the keepalive counters. The schema
 /// `driftless` and its tables must exist.
 pub async fn read(client: &Client, pipeline: &PipelineId) -> Result<Option<PipelineRecord>> {
+    read_with(client, pipeline, &QUERIES).await
+}
+
+async fn read_with(
+    client: &Client,
+    pipeline: &PipelineId,
+    queries: &RecordQueries,
+) -> Result<Option<PipelineRecord>> {
     let broken = |error| translate(&error, format!("read the records of pipeline {pipeline}"));
     let name: QueryParameters<'_> = &[&pipeline.as_str()];
     let (manifest, lanes, positions) = tokio::join!(
-        client.first_row(
-            "select manifest::text from driftless.pipeline where name = $1",
-            name
-        ),
-        client.rows(
-            "select lane, epoch, number from driftless.lane where pipeline = $1",
-            name
-        ),
-        client.rows(
-            "select lane, partition, position from driftless.position where pipeline = $1",
-            name
-        ),
+        client.first_row(queries.manifest, name),
+        client.rows(queries.lanes, name),
+        client.rows(queries.positions, name),
     );
     let manifest = manifest.map_err(broken)?;
     let lanes = lanes.map_err(broken)?;
@@ -210,9 +258,11 @@ pub(crate) async fn load_control(client: &Client) -> Result<Option<String>> {
     let broken = |error| translate(&error, "read the control record");
     // A query of a missing table would put an error into the server's log every few seconds.
     let text = format!(
-        "{BEGIN_READ}; do $read$ declare answer refcursor := 'control'; begin \
-         if to_regclass('driftless.control') is null then open answer for select where false; \
-         else open answer for select record from driftless.control; end if; end $read$; fetch control; commit"
+        "{BEGIN_READ}; do $read$ declare answer refcursor := 'control'; stored text; mark text; begin \
+         if {} then select extent into mark from driftless.stream where name = '{PROMOTION_MARK}'; end if; \
+         if to_regclass('driftless.control') is not null then select record into stored from driftless.control; end if; \
+         open answer for select stored, mark; end $read$; fetch control; commit",
+        format_1::IS_PRESENT
     );
     Ok(client
         .simple_query(&text)
@@ -220,7 +270,10 @@ pub(crate) async fn load_control(client: &Client) -> Result<Option<String>> {
         .map_err(broken)?
         .iter()
         .find_map(|message| match message {
-            tokio_postgres::SimpleQueryMessage::Row(row) => row.get(0).map(str::to_owned),
+            tokio_postgres::SimpleQueryMessage::Row(row) => {
+                let mark = || row.get(1).map(control_text_of_mark);
+                row.get(0).map(str::to_owned).or_else(mark)
+            }
             _ => None,
         }))
 }

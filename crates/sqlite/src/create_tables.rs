@@ -30,7 +30,7 @@ create index if not exists events_created on events (created);
 "#;
 
 /// Our own tables, with one row per pipeline, per lane, and per lane and partition.
-const OURS: &str = "
+pub(crate) const OURS: &str = "
 create table if not exists driftless_pipeline (name text primary key, manifest text not null) without rowid;
 create table if not exists driftless_lane (
     pipeline text not null,
@@ -47,6 +47,9 @@ create table if not exists driftless_checkpoint (
   primary key (pipeline, lane, partition)
 ) without rowid;
 ";
+
+/// The table of the control record, with one row for each recent write.
+pub(crate) const CONTROL: &str = "create table if not exists driftless_control (counter integer primary key, record text not null)";
 
 /// Creates all missing tables, columns and indexes. Returns true if table `kv` was missing. Runs inside the caller's
 /// transaction.

@@ -15,6 +15,7 @@ mod errors;
 mod event_table;
 mod file_reader;
 mod file_watcher;
+mod format_1;
 mod item_codec;
 mod key_range_page;
 mod lane_writer;

@@ -30,7 +30,7 @@ use crate::file_reader::blocking;
 use crate::lane_writer::SqliteWriter;
 use crate::options::{JournalMode, SqliteOptions, SqlitePipelineSide};
 use crate::path_check::{connect, locate, locate_early};
-use crate::{checkpoint_records, create_tables};
+use crate::{checkpoint_records, create_tables, format_1};
 
 /// One SQLite file as a destination.
 pub struct SqliteSink {
@@ -78,7 +78,7 @@ impl Sink for SqliteSink {
                     .map_err(|error| translate_error("look for driftless' tables", error))?
                 {
                     true => checkpoint_records::inspect(view.connection, &pipeline),
-                    false => Ok(None),
+                    false => format_1::inspect(view.connection, &pipeline),
                 },
             )
         }))
@@ -150,9 +150,7 @@ impl ControlRecordStore for SqliteSink {
     }
 
     fn swap<'a>(&'a self, seen: Option<&'a str>, new: &'a str) -> BoxedFuture<'a, bool> {
-        const CREATE: &str =
-            "create table if not exists driftless_control (counter integer primary key, record text not null);
-            update driftless_control set record = '' where record != ''";
+        const CLEAR: &str = "update driftless_control set record = '' where record != ''";
         // LIMIT: the older rows tell a reader that is up to so many commits behind which were ours.
         const TRIM: &str =
             "delete from driftless_control where counter not between ?1 - 1024 and ?1 - 1";
@@ -175,7 +173,10 @@ impl ControlRecordStore for SqliteSink {
                 .as_ref()
                 .map(|reader| reader.read(WRITE_CONTROL, |view| Ok(view.inside.counter())))
                 .transpose()?;
-            transaction.execute_batch(CREATE).map_err(failed)?;
+            format_1::migrate(&transaction)?;
+            transaction
+                .execute_batch(&format!("{}; {CLEAR}", create_tables::CONTROL))
+                .map_err(failed)?;
             transaction
                 .execute(TRIM, [counter.unwrap_or(0)])
                 .map_err(failed)?;
@@ -204,7 +205,7 @@ impl ControlRecordStore for SqliteSink {
 
 fn control_record(connection: &Connection) -> rusqlite::Result<Option<String>> {
     if !create_tables::has_table(connection, "driftless_control")? {
-        return Ok(None);
+        return format_1::control_record(connection);
     }
     connection
         .query_row(
@@ -227,6 +228,7 @@ fn forget(options: &SqliteOptions, pipeline: &PipelineId, seen: &PipelineRecord)
     let transaction = connection
         .transaction_with_behavior(TransactionBehavior::Immediate)
         .map_err(failed)?;
+    format_1::migrate(&transaction)?;
     if !create_tables::has_ours(&transaction).map_err(failed)? {
         return Ok(());
     }
@@ -253,6 +255,7 @@ fn claim_lane(options: &SqliteOptions, claim: &LaneClaim) -> Result<(LaneRecord,
                 error,
             )
         })?;
+    format_1::migrate(&transaction)?;
     let made = create_tables::create(&transaction)
         .map_err(|error| translate_error(&format!("create the tables to {attempt}"), error))?;
     if made {

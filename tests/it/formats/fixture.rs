@@ -24,7 +24,7 @@ pub fn fixtures() -> PathBuf {
 pub fn releases() -> Vec<PathBuf> {
     let entries = std::fs::read_dir(fixtures()).unwrap();
     let mut all: Vec<_> = entries.map(|entry| entry.unwrap().path()).collect();
-    all.retain(|path| path.is_dir());
+    all.retain(|path| path.is_dir() && !path.ends_with("unreleased") && !path.ends_with("formats"));
     all.sort();
     assert!(!all.is_empty(), "the fixtures are missing");
     all
@@ -94,7 +94,7 @@ impl FixtureSite {
         );
     }
 
-    fn set_variable(&mut self, name: &'static str, value: String) {
+    pub fn set_variable(&mut self, name: &'static str, value: String) {
         self.variables.push((name, value));
 
         let mut prefix = vec!["env".to_owned()];

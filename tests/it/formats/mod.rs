@@ -2,7 +2,9 @@
 //!
 //! If a test of `old_releases` fails, the change breaks existing installations. Never edit a fixture.
 
+mod backup_errors;
 mod fixture;
 mod newer_formats;
 mod old_releases;
+mod unreleased_versions;
 mod writer;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::versioned_document;
+use super::{earlier_formats, versioned_document};
 use crate::error::Result;
 use crate::model::Checkpoint;
 
@@ -180,7 +180,10 @@ impl PipelineRecord {
     /// # Errors
     /// Those of [`versioned_document::decode`].
     pub fn from_manifest(json: &[u8]) -> Result<Self> {
-        let mut record: Self = versioned_document::decode(json)?;
+        let mut record: Self = match versioned_document::format_of(json)? {
+            1 => earlier_formats::decode_manifest(json)?,
+            _ => versioned_document::decode(json)?,
+        };
         record.reset_lanes();
         if record.lanes.is_empty() {
             Err(versioned_document::damaged())

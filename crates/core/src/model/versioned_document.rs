@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::error::{Error, Result};
 
-/// The only version of the format that this release reads and writes.
+/// The version of the format that this release writes. [`super::earlier_formats`] converts the records of earlier ones.
 const FORMAT: u32 = 2;
 
 #[derive(Serialize, Deserialize)]
@@ -24,13 +24,22 @@ pub fn encode(record: &impl Serialize) -> String {
     .expect("a record is a struct of plain values")
 }
 
+/// Returns the version of a record's format.
+///
+/// # Errors
+/// Corrupt, if the record is damaged.
+pub fn format_of(json: &[u8]) -> Result<u32> {
+    let VersionedDocument { format, fields: () } =
+        serde_json::from_slice(json).map_err(|_| damaged())?;
+    Ok(format)
+}
+
 /// Decodes what [`encode`] has returned.
 ///
 /// # Errors
 /// Config, if the record has another format. Corrupt, if it is damaged.
 pub fn decode<T: DeserializeOwned>(json: &[u8]) -> Result<T> {
-    let VersionedDocument { format, fields: () } =
-        serde_json::from_slice(json).map_err(|_| damaged())?;
+    let format = format_of(json)?;
     if format != FORMAT {
         return Err(Error::config(format!(
             "a record of driftless has format {format}, and this version knows only format {FORMAT}; use the version \

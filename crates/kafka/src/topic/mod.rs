@@ -26,7 +26,7 @@ use crate::connect::{
     KafkaClientCallbacks, KafkaConnectionSettings, {self},
 };
 use crate::record_format::KafkaRecordFormat;
-use crate::record_seal::{RecordSealer, TopicEncryptionKeys};
+use crate::record_seal::{RecordSealer, TopicEncryptionKeys, UnsealedRecord};
 use crate::topic::consumer_group::GroupConsumer;
 use crate::topic::partition_reader::PartitionReader;
 
@@ -422,7 +422,18 @@ impl KafkaTopic {
                 .and_then(|id| id.parse().ok());
             let opened = partition_reader::open(&mut seal, record, &mut plain)
                 .filter(|opened| opened.serial > metadata.serial);
-            let Some(opened) = opened else {
+            // Records of format 1 have no seal. They count only before the first sealed one, and never with a key.
+            let value = record.payload().unwrap_or_default();
+            let is_format_1 = opened.is_none()
+                && self.options.key.is_none()
+                && metadata.serial == RecordSequenceNumber::default()
+                && crate::format_1::is_state_record(key, value);
+            let unsealed = is_format_1.then_some(UnsealedRecord {
+                serial: metadata.serial,
+                header: &[],
+                value,
+            });
+            let Some(opened) = opened.or(unsealed) else {
                 has_rejected |= key == capture_state::STATE;
                 metadata
                     .covered

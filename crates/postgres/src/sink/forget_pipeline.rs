@@ -35,7 +35,14 @@ pub async fn forget(
         checkpoint_records::is_complete(client)
     );
     if !primary.and(is_complete)? {
-        return Ok(());
+        // The record may have an earlier format.
+        if checkpoint_records::inspect(client, pipeline)
+            .await?
+            .is_none()
+        {
+            return Ok(());
+        }
+        lane_claim::create_record_tables(client).await?;
     }
     let broken = |error| translate(&error, format!("forget pipeline {pipeline}"));
     let removed = remove(client, pipeline, seen).await;

@@ -104,26 +104,28 @@ fn warn_about_settings(session: &DestinationSession, layout: DataLayout, is_tele
 /// Creates the tables for driftless' records, unless they exist. In the Teleport layout, also creates Teleport's
 /// tables.
 async fn create_tables(session: &DestinationSession, layout: DataLayout) -> Result<()> {
-    let client = &session.client;
-    let broken = |error| {
-        translate(
-            &error,
-            "create the schema `driftless` and its tables in the destination",
-        )
-    };
-    if !checkpoint_records::is_complete(client).await? {
-        client
-            .batch_execute(&format!(
-                "begin; {LOCK_TABLES}; {}; commit",
-                checkpoint_records::CREATE
-            ))
-            .await
-            .map_err(broken)?;
+    if !checkpoint_records::is_complete(&session.client).await? {
+        create_record_tables(&session.client).await?;
     }
     if layout == DataLayout::Cluster {
         super::teleport_tables::create_tables(session).await?;
     }
     Ok(())
+}
+
+/// Runs [`checkpoint_records::create`] in a transaction of its own.
+pub(super) async fn create_record_tables(client: &Client) -> Result<()> {
+    let broken = |error| translate(&error, "create driftless' tables in the destination");
+    let begin = format!("begin isolation level read committed; {LOCK_TABLES}");
+    let (begun, created) = tokio::join!(
+        client.batch_execute(&begin),
+        checkpoint_records::create(client)
+    );
+    begun
+        .map_err(broken)
+        .and(created)
+        .inspect_err(|_| client.send("rollback"))?;
+    client.batch_execute("commit").await.map_err(broken)
 }
 
 /// Decides what `claim` changes. `known` is the pipeline's record. Changes nothing.
@@ -333,10 +335,7 @@ pub(crate) async fn swap_control(
         .and(begun.and(locked).map_err(broken))
         .and(is_complete)?
     {
-        client
-            .batch_execute(checkpoint_records::CREATE)
-            .await
-            .map_err(broken)?;
+        checkpoint_records::create(client).await?;
     }
     let written = match seen {
         Some(seen) => {
