@@ -1,4 +1,4 @@
-//! The keys that encrypt what a failback replaces. It must be saved even if the pipeline has no backup.
+//! The keys that encrypt what a failback or a rewind replaces. It must be saved even if the pipeline has no backup.
 //!
 //! The first that applies is used: the backup's recipients, an identity that is derived from the journal key, or a new
 //! identity in a file. The last one lies beside the data until the operator moves it, as an unencrypted journal does.

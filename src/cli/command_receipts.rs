@@ -386,12 +386,17 @@ fn old_side_fields(old_side: &SavedOldSide) -> UserMessage {
     message
 }
 
-fn read_saved_copy(SavedCopy { uri, key, .. }: &SavedCopy) -> RemedyCommand {
-    let identity = match key {
+/// Returns the value of `--identity` that reads a copy with this `key`, or a placeholder for it.
+fn identity_argument(key: &SavedCopyKey) -> String {
+    match key {
         SavedCopyKey::BackupIdentity => "FILE".to_owned(),
         SavedCopyKey::JournalKey => "JOURNAL_KEY_FILE".to_owned(),
         SavedCopyKey::IdentityFile(file) => shell_word(&file.display().to_string()),
-    };
+    }
+}
+
+fn read_saved_copy(SavedCopy { uri, key, .. }: &SavedCopy) -> RemedyCommand {
+    let identity = identity_argument(key);
     RemedyCommand::new(
         "Read a saved resource, such as user/alice, or a table or key",
         format!(
@@ -455,8 +460,10 @@ fn get_back(lost: &OverwrittenItems) -> Vec<RemedyCommand> {
         ));
     }
     if let Some(uri) = &lost.backup {
+        let key = lost.backup_key.as_ref();
+        let identity = identity_argument(key.unwrap_or(&SavedCopyKey::BackupIdentity));
         let command = format!(
-            "driftless show KIND --with-secrets --from {} --identity FILE",
+            "driftless show KIND --with-secrets --from {} --identity {identity}",
             shell_word(uri)
         );
         all.push(RemedyCommand::new(

@@ -26,6 +26,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+use crate::backup::replaced_keys::SavedCopyKey;
 use crate::state_dir::{StateDir, unusable};
 
 /// The name of the file, in the pipeline's directory for local state.
@@ -190,7 +191,7 @@ impl ReplicaOnlyItemFinder {
         Some(OverwrittenItems::of_lines(self.lines())).filter(|lost| !lost.is_empty())
     }
 
-    /// Saves them before a rewind to the time `at`, with the URI of their encrypted `backup`. Returns all that was saved
+    /// Saves them before a rewind to the time `at`, with the URI and key of their `backup`. Returns all that was saved
     /// for that rewind, also by an interrupted command.
     ///
     /// # Errors
@@ -199,12 +200,13 @@ impl ReplicaOnlyItemFinder {
         &self,
         local: &StateDir,
         at: Timestamp,
-        backup: Option<&str>,
+        backup: Option<(&str, &SavedCopyKey)>,
     ) -> Result<Option<OverwrittenItems>> {
         let mut text = String::new();
         for mut line in self.lines() {
             line["rewound_to"] = json!(at);
-            line["backup"] = json!(backup);
+            line["backup"] = json!(backup.map(|(uri, _)| uri));
+            line["backup_key"] = json!(backup.map(|(_, key)| key));
             text += &format!("{line}\n");
         }
         if !text.is_empty() {
@@ -287,9 +289,12 @@ pub struct OverwrittenItems {
     pub differed: Vec<String>,
     /// How many other items of each class were removed or replaced. Their values may be credentials, and are not saved.
     pub unsaved: BTreeMap<String, u64>,
-    /// The URI of an encrypted backup that has those too. A rewind makes one, if the cluster has a backup.
+    /// The URI of an encrypted backup that has those too. A rewind makes one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backup: Option<String>,
+    /// What reads that backup, unless that is the identity of the cluster's own backup.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub backup_key: Option<SavedCopyKey>,
 }
 
 /// Reads the items that the pipelines in `folders` have replaced `since` a promotion, and writes
@@ -332,6 +337,9 @@ impl OverwrittenItems {
             // A later one is of a replica that was set back in part.
             if lost.backup.is_none() {
                 lost.backup = item["backup"].as_str().map(str::to_owned);
+                lost.backup_key = SavedCopyKey::deserialize(&item["backup_key"])
+                    .ok()
+                    .filter(|key| *key != SavedCopyKey::BackupIdentity);
             }
 
             let key = item["key"].as_str().unwrap_or_default().to_owned();

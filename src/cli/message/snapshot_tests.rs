@@ -351,7 +351,7 @@ fn receipts_of_a_failover() {
             resources: vec![json!({"kind": "lock", "spec": {"target": {"user": "mallory"}}})],
             differed: texts(["user/alice"]),
             unsaved: BTreeMap::from([("sessions".to_owned(), 1)]),
-            backup: None,
+            ..OverwrittenItems::default()
         },
         old_side: crate::SavedOldSide {
             saved: Some(crate::SavedCopy {

@@ -16,7 +16,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::instrument::WithSubscriber as _;
 use tracing::subscriber::NoSubscriber;
 
-use crate::backup::{backup_history, save_replaced};
+use crate::backup::{ReplacedRows, backup_history, replaced_keys, save_replaced_rows};
 use crate::commands::promote::FailoverOptions;
 use crate::commands::rewind_review::{
     JournalWithEncoding, RewindReviewer, add_kept, scratch_route,
@@ -186,12 +186,21 @@ impl PreparedRewindState {
             .summary()
             .is_some_and(|lost| !lost.unsaved.is_empty());
 
-        let mut uri = None;
-        if let Some(backup) = pipeline.backup.as_ref().filter(|_| has_secrets) {
-            let replica = pipeline.reader_of_destination();
-            uri = Some(Box::pin(save_replaced(config, &replica, backup, local.dir())).await?);
+        if !has_secrets {
+            return self.unrecorded.save(&local, self.at, None);
         }
-        self.unrecorded.save(&local, self.at, uri.as_deref())
+
+        let (keys, key) = replaced_keys::choose(pipeline, &local)?;
+        let replica = pipeline.reader_of_destination();
+        let source = config.open_source(&replica)?;
+        let rows = ReplacedRows {
+            site: &replica,
+            place: &source.place,
+            store: &*source.store,
+        };
+        let saving = save_replaced_rows(config, rows, pipeline.backup.as_ref(), &keys, local.dir());
+        let uri = Box::pin(saving).await?;
+        self.unrecorded.save(&local, self.at, Some((&uri, &key)))
     }
 
     /// Makes the replica of `pipeline` equal to this state. May be repeated.

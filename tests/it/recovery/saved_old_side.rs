@@ -10,7 +10,8 @@ use serde_json::{Value, json};
 
 use crate::support::backup::sh;
 use crate::support::cluster::{cloned, item};
-use crate::support::output::assert_says;
+use crate::support::history::proven_now;
+use crate::support::output::{assert_says, receipt};
 
 const JOURNAL_KEY: &str = "00112233445566778899aabbccddeeff00112233445566778899aabbccddeeff";
 
@@ -304,4 +305,53 @@ fn the_items_that_a_failback_replaces_in_dynamodb_are_saved() {
     let done = site.done("failback", &[]);
     let identity = done["saved"]["key"]["identity_file"].as_str().unwrap();
     assert!(show(&site, &done, identity, "edited").contains("planted-value"));
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn rows_are_saved_although_the_live_side_has_migrated_since() {
+    let old = PgDb::empty(postgres::primary(), "migrated_old");
+    let new = PgDb::empty(postgres::primary(), "migrated_new");
+    old.run("create table t (id int primary key, v text); insert into t values (1, 'a'), (2, 'b')");
+    let site = TestSite::new(
+        "saved-migrated",
+        &format!(
+            "name: saved-migrated\nsrc: {{type: postgresql, conn_string: {:?}, layout: raw, tables: ['public.*']}}\n\
+             dst: {{type: postgresql, conn_string: {:?}, layout: raw}}",
+            old.url(),
+            new.url()
+        ),
+    );
+    site.done("clone", &[]);
+    site.done("promote", &["--source-lost"]);
+    old.run("update t set v = 'planted-changed' where id = 2");
+    new.run("alter table t add column n int; create table u (id int primary key); insert into u values (5)");
+
+    // Every row differs now, so the old side looks like another database.
+    let done = site.done("failback", &["--replace-copy"]);
+    let identity = done["saved"]["key"]["identity_file"].as_str().unwrap();
+    assert!(show(&site, &done, identity, "public.t").contains("planted-changed"));
+    assert_eq!(done["only_live_rows"], json!({"public.u": 1}));
+}
+
+#[test]
+fn a_rewind_saves_the_secrets_of_a_used_replica_without_a_backup() {
+    let (site, _, replica) = cloned("saved-rewind", &[], "");
+    let running = site.start("run", &[]);
+    site.until_caught_up(PATIENCE);
+    let earlier = proven_now(&site);
+    assert!(running.stop(PATIENCE).success());
+    replica.put(&resource(
+        "/tokens/planted-token",
+        "token",
+        "planted-token",
+        &json!({}),
+    ));
+
+    let replaced = &receipt(&site.run("promote", &["--at", &earlier, "--json"]))["replaced"];
+    let saved = json!({"saved": {"uri": replaced["backup"]}});
+    let identity = replaced["backup_key"]["identity_file"]
+        .as_str()
+        .expect("a copy is saved");
+    assert!(show(&site, &saved, identity, "token").contains("planted-token"));
 }
