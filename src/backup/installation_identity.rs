@@ -3,6 +3,7 @@
 //! The [`RestoreMark`] is in the database's control record, among the receipts. It stays with the data, whichever
 //! machine backs that up. `state_dir` has a copy for the times when the source does not answer.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use driftless_backup::{BackupEntryManifest, BackupRepository, RestoreMark};
@@ -17,7 +18,8 @@ use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 use uuid::Uuid;
 
-use crate::config::{AnyPipeline, Config};
+use crate::backup::backup_history::encoding_of;
+use crate::config::{AnyPipeline, Config, PipelineConfig};
 use crate::pipeline::progress_probe::answer_within;
 use crate::state_dir::StateDir;
 
@@ -60,7 +62,14 @@ pub(super) async fn read_mark(
     if pipeline.direction.timeline != TimelineId::INITIAL {
         return Ok(None);
     }
-    let source = config.open_source_in_place(pipeline).ok();
+
+    // A backend may refuse a destination that is the pipeline's own source.
+    let as_destination = PipelineConfig {
+        src: encoding_of(&*pipeline.src),
+        ..pipeline.clone()
+    }
+    .with_dst(Arc::clone(&pipeline.src));
+    let source = config.open_sink(&as_destination).ok();
     let Some(control) = source.and_then(|source| source.control) else {
         return Ok(None);
     };

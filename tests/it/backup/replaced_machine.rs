@@ -149,3 +149,30 @@ fn a_plain_database_that_is_restored_to_its_old_address_is_another_installation(
     server.run(&format!("alter database {name}_old rename to {name}"));
     assert_branch();
 }
+
+#[test]
+#[ignore = "make test-long"]
+fn a_restore_gives_a_cluster_a_new_identity_in_every_server() {
+    for backend in ["postgresql", "etcd", "dynamodb"] {
+        let case = BackupFixture::new(&format!("marked_{backend}"), backend, None, "");
+        case.back_up();
+        let copy = case.restored(&[]);
+
+        let in_place = [
+            "--to",
+            "src",
+            "-i",
+            "identity",
+            "--force",
+            "--servers-stopped",
+        ];
+        case.site.done("restore", &in_place);
+        case.source.unset(&user(0));
+        case.back_up();
+        assert!(!case.restored(&[]).keys("/web/users/").contains(&user(0)));
+
+        let yaml = case.yaml.replace(&case.source.yaml(), &copy.yaml());
+        let of_copy = TestSite::new("copy", &yaml).run("backup", &[]);
+        assert_says(&of_copy, 0, &["as a branch", " (restore "]);
+    }
+}

@@ -77,8 +77,12 @@ fn a_replica_waits_for_its_share_while_the_backup_goes_on() {
     until_alarm(site, "mnt");
     running.kill();
     case.source.set("/apps/meanwhile", "{}");
-    let _running = case.start();
+    let _running = site.start("run", &[]);
     until_alarm(site, "mnt");
+    site.wait("it captures", PATIENCE, || {
+        site.log().contains("without the replica")
+    });
+    until_shipped(site);
     case.source.assert_in(&case.restored(&[]));
 
     mount(site, "mnt");
