@@ -8,7 +8,8 @@ use serde_json::json;
 
 use crate::support::cluster::{CLUSTER, cloned, cluster_items, heartbeat, item};
 use crate::support::destination::TestDestination;
-use crate::support::output::{assert_refuses, assert_says};
+use crate::support::output::assert_says;
+use crate::support::refusals::assert_refuses;
 
 const USER: &str = "/web/users/bob/params";
 
