@@ -13,11 +13,15 @@ mod column_types;
 mod row_key_choice;
 mod table_pattern;
 
+use std::time::Duration;
+
 pub(crate) use catalog_statements::version;
-use driftless_core::error::{Error, Result};
+use driftless_core::backoff::RetryBackoff;
+use driftless_core::error::{Error, ErrorKind, Result};
 use driftless_core::model::DataLayout;
 pub use table_pattern::{TablePattern, covers};
 use tokio_postgres::Client;
+use tokio_postgres::error::SqlState;
 
 use self::catalog_query::CatalogQueryTables;
 use crate::errors::LOCKED;
@@ -290,6 +294,9 @@ async fn in_transaction<T, F: Future<Output = Result<T>>>(
     client: &Client,
     work: impl Fn() -> F,
 ) -> Result<T> {
+    /// LIMIT: one further attempt is usually enough. An error that lasts has another cause.
+    const AFTER_MIGRATION: RetryBackoff =
+        RetryBackoff::new(Duration::from_millis(20), Duration::from_millis(200)).tries(5);
     let begin = format!(
         "begin isolation level repeatable read read only; {}",
         source_locks::give_way_in_transaction()
@@ -300,7 +307,16 @@ async fn in_transaction<T, F: Future<Output = Result<T>>>(
         client.send("rollback");
         result
     };
-    match repeat_while_locked(QUERY_PATIENCE, attempt).await {
+    // The catalog's tables show the transaction's snapshot, and its functions the present. For an object that was dropped
+    // in between, a function returns null or fails with an internal error.
+    let has_met_migration = |outcome: &Result<T>| {
+        outcome.as_ref().is_err_and(|error| {
+            error.kind() == ErrorKind::Corrupt
+                || error.code() == Some(SqlState::INTERNAL_ERROR.code())
+        })
+    };
+    let read = || repeat_while_locked(QUERY_PATIENCE, &attempt);
+    match AFTER_MIGRATION.retry(read, has_met_migration).await {
         Err(error) if error.code() == Some(LOCKED) => Err(locked(client).await.unwrap_or(error)),
         result => result,
     }

@@ -160,3 +160,25 @@ async fn a_read_that_waits_for_a_rewrite_sees_the_rows_at_any_default_isolation_
         assert_eq!(read.await.unwrap().len(), 100, "{level}");
     }
 }
+
+#[tokio::test]
+async fn definitions_are_read_while_a_migration_replaces_their_indexes() {
+    let server = postgres::primary();
+    let database = server.database("replaced_indexes");
+    server.psql(&database, TABLES);
+    let migration = connect(server, &database).await;
+    for change in [
+        "alter table plain alter id type bigint",
+        "alter table parts detach partition low; drop table low",
+    ] {
+        let store = raw_source(server, &database, &["public.*"]);
+        let begin = format!("begin; {change}");
+        migration.batch_execute(&begin).await.unwrap();
+        let read = tokio::spawn(async move { store.tables().await });
+        let waiting = "select from pg_locks where not granted";
+        while migration.query(waiting, &[]).await.unwrap().is_empty() && !read.is_finished() {}
+        migration.batch_execute("commit").await.unwrap();
+
+        assert_eq!(read.await.unwrap().unwrap().len(), 3, "{change}");
+    }
+}
