@@ -10,6 +10,7 @@ use super::{PostgresStore, RangeBounds, StoreTableScope, TableReadPlan};
 use crate::catalog::ReplicatedTableScope;
 use crate::raw::sequences::sequence_lookup::has_free_sequences;
 use crate::raw::sequences::{self, sequence_scan};
+use crate::session::{PooledSession, SessionSettings};
 
 /// Returns the only range of the table of sequences.
 pub(super) fn range(table: Arc<SourceTable>) -> ScanRange {
@@ -50,8 +51,9 @@ impl PostgresStore {
             StoreTableScope::Source(ReplicatedTableScope::Raw(patterns), _) => &patterns[..],
             _ => &[],
         };
-        let lease = self.sessions.take().await?;
-        sequence_scan::page(lease.client(), &tables, patterns, after, batch).await
+        let session = self.sequence_session().await?;
+        let page = sequence_scan::page(&session, &tables, patterns, after, batch).await;
+        page.inspect(|_| session.give_back())
     }
 
     /// Reads the sequences whose names are `keys`.
@@ -61,7 +63,15 @@ impl PostgresStore {
         batch: ChangeBatch,
     ) -> Result<ChangeBatch> {
         let is_source = matches!(self.view, StoreTableScope::Source(..));
-        let lease = self.sessions.take().await?;
-        sequence_scan::by_name(lease.client(), keys, is_source, batch).await
+        let session = self.sequence_session().await?;
+        let found = sequence_scan::by_name(&session, keys, is_source, batch).await;
+        found.inspect(|_| session.give_back())
+    }
+
+    /// Returns a session outside of the store's snapshot, which does not cover the values of sequences anyway. Within a
+    /// transaction, a read could not be repeated after a lock timeout.
+    async fn sequence_session(&self) -> Result<PooledSession> {
+        let endpoint = self.sessions.endpoint();
+        endpoint.borrow_as(SessionSettings::READ).await
     }
 }

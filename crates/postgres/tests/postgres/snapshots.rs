@@ -182,3 +182,26 @@ async fn definitions_are_read_while_a_migration_replaces_their_indexes() {
         assert_eq!(read.await.unwrap().unwrap().len(), 3, "{change}");
     }
 }
+
+#[tokio::test]
+async fn a_snapshot_reads_a_sequence_that_a_migration_has_locked() {
+    let server = postgres::primary();
+    let database = server.database("locked_sequence");
+    let tables = "create table t (id serial primary key); insert into t default values";
+    server.psql(&database, tables);
+    let store = raw_source(server, &database, &["public.*"]);
+    let frozen = store.frozen().await.unwrap().unwrap();
+    let range = frozen.ranges(1).await.unwrap().pop().unwrap();
+
+    let migration = connect(server, &database).await;
+    let alter = "begin; alter sequence t_id_seq increment 2";
+    migration.batch_execute(alter).await.unwrap();
+    let read = tokio::spawn(async move { page(&*frozen, &range, &Position::Start, 1 << 20).await });
+    // The read waits, and then gives way.
+    let waiting = "select from pg_locks where not granted";
+    while migration.query(waiting, &[]).await.unwrap().is_empty() && !read.is_finished() {}
+    while !migration.query(waiting, &[]).await.unwrap().is_empty() {}
+    migration.batch_execute("commit").await.unwrap();
+
+    assert_eq!(read.await.unwrap().len(), 1);
+}

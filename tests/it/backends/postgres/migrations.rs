@@ -139,7 +139,10 @@ impl Workload {
         }
         for table in named.iter().chain(&open) {
             eprintln!("the operator drops {table}");
-            let drop = format!("drop table if exists {table} cascade");
+            let partitions = self.source.run(&format!(
+                "select string_agg(', ' || relid, '') from pg_partition_tree('{table}') where level > 0"
+            ));
+            let drop = format!("drop table if exists {table}{partitions} cascade");
             site.wait(&drop, PATIENCE, || query(replica, &drop).is_ok());
         }
     }

@@ -9,7 +9,9 @@ use driftless_testkit::program::TestSite;
 use driftless_testkit::teleport::PgDb;
 use driftless_testkit::until::PATIENCE;
 
-use crate::support::postgres::{JOURNAL, raw_sides, route, route_with, until_alike};
+use crate::support::postgres::{
+    JOURNAL, TABLES, others_continue, raw_sides, route, route_with, until_alike, until_stopped,
+};
 
 type Route = (PgDb, PgDb, TestSite);
 
@@ -180,4 +182,26 @@ fn rows_of_a_partition_that_came_just_before_a_crash_and_left_after_it_are_remov
     program.kill();
     source.run("alter table events detach partition archive.events_1");
     assert_run_makes_equal(&route, &["events"]);
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn a_partition_that_cannot_be_attached_stops_only_its_table() {
+    let route = route("unattached");
+    let (source, sink, site) = &route;
+    source.run(&format!("{PARTITIONED}; {TABLES}"));
+    let program = site.start("run", &[]);
+    site.until_caught_up(PATIENCE);
+
+    let fill = fill_new_partition("events_1");
+    source.run(&format!(
+        "alter table events add twice int generated always as (id * 2) stored; {fill}"
+    ));
+    let remedy = r#"drop table "public"."events", "public"."events_1" cascade"#;
+    until_stopped(site, remedy);
+    others_continue(&route);
+
+    sink.run(remedy);
+    until_alike(&route, "table events order by 1");
+    assert!(program.stop(PATIENCE).success());
 }

@@ -460,7 +460,7 @@ impl SchemaSync {
             .unwrap_or_default();
         let all = self.inventory(session, shapes).await?;
         let source = self.source.0.borrow().await?;
-        if let Some((name, _)) = all
+        if let Some((name, relation)) = all
             .missing()
             .iter()
             .find(|(name, _)| !all.sink.contains_key(name))
@@ -469,6 +469,7 @@ impl SchemaSync {
             return Err(match refused.first() {
                 Some(why) => {
                     Error::refused(format!("{attempt}: {why}; correct that there, or {MANUAL}"))
+                        .in_tables([relation.root.text()])
                 }
                 None => Error::transient(format!(
                     "{attempt}: pg_dump has left it out; if this lasts, {MANUAL}"

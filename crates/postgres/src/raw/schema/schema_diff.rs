@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use super::pg_dump_toc::PgDumpTocEntry;
 use crate::raw::extend_types;
-use crate::sql_name::{self, TableName, quoted};
+use crate::sql_name::{self, quoted};
 use crate::table_definition::{ColumnDefinition, GeneratedColumn, TableDefinition};
 
 /// Returns a part of a definition in a form that outlasts a restore. A server prints an expression that it has printed
@@ -208,7 +208,7 @@ pub(crate) fn is_unrelated(source: &TableDefinition, sink: &TableDefinition) -> 
 }
 
 /// Returns the advice for a table that no `ALTER TABLE` makes fit.
-pub(crate) fn replacement(table: &TableName) -> String {
+pub(crate) fn replacement(table: &impl std::fmt::Display) -> String {
     format!(
         "if the source's table is right, run `drop table {table} cascade` at the destination, and driftless copies it again"
     )

@@ -11,6 +11,7 @@ use tokio_postgres::Client;
 
 use super::{SchemaCopyStage, failed, schema_diff};
 use crate::destination::destination_session::get;
+use crate::errors::translate;
 use crate::session::TypedQueries as _;
 use crate::session::source_locks::{QUERY_PATIENCE, repeat_while_locked};
 use crate::sql_name::{TableName, quoted};
@@ -309,7 +310,24 @@ impl TableInventory {
                  insert into {name} ({columns}) overriding system value select * from moved; \
                  alter table {parent} attach partition {name} {bounds}"
             );
-            sink.batch_execute(&sql).await.map_err(failed)?;
+            // It fails if the source's table has got a generated column, for example. The other tables can go on.
+            sink.batch_execute(&sql).await.map_err(|error| {
+                let attempt = format!("attach partition {name} in the destination");
+                let error = translate(&error, attempt);
+                if error.kind().is_transient() {
+                    return error;
+                }
+                // Dropping the root alone would leave these behind, with the columns that they have now.
+                let unattached = self
+                    .missing()
+                    .into_iter()
+                    .filter(|(name, other)| other.root == one.root && self.sink.contains_key(name));
+                let tables = std::iter::once(&one.root).chain(unattached.map(|(name, _)| name));
+                let tables = Vec::from_iter(tables.map(ToString::to_string)).join(", ");
+                error
+                    .with(schema_diff::replacement(&tables))
+                    .in_tables([one.root.text()])
+            })?;
         }
         Ok(())
     }
