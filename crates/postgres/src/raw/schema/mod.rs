@@ -436,8 +436,11 @@ impl SchemaSync {
         if all.missing().is_empty() {
             return Ok(!stale.is_empty());
         }
-        // Attaching a table empties it, and without `may_drop` nothing would copy its rows again.
-        for (name, _) in all.missing() {
+        // Without `may_drop`, nothing would copy the rows of a table that is created here, or that attaching empties.
+        for (name, relation) in all.missing() {
+            if !may_drop && relation.place.is_none() {
+                return Ok(false);
+            }
             if !may_drop && all.sink.contains_key(name) {
                 let has_rows = format!("select exists (select from {name})");
                 if sink.value(&has_rows, &[]).await.map_err(failed)? {
@@ -494,10 +497,14 @@ impl SchemaSync {
         let all = self.inventory(session, shapes).await?;
         let dumps = self.dump(session, &all).await?;
         let mut skipped = foreign(&dumps.source, &all);
-        // A table must be recorded before it is created.
+        // A table must be recorded before it is created. One that was dropped just now must not come back without rows.
+        let in_sink = dumps.sink.entries.iter().chain(&dumps.sink.others);
+        let in_sink: BTreeSet<_> = in_sink.map(PgDumpTocEntry::key).collect();
         let is_unrecorded = |entry: &PgDumpTocEntry| {
+            let is_dropped = stage != SchemaCopyStage::Tables && !in_sink.contains(&entry.key());
             entry.kind == "TABLE"
-                && !all.may_exist(&TableName::new(&entry.schema, &entry.name), stage)
+                && (is_dropped
+                    || !all.may_exist(&TableName::new(&entry.schema, &entry.name), stage))
         };
         skipped.extend(pg_dump_toc::with_dependents(
             &dumps.source.entries,
