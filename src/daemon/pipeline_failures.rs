@@ -9,22 +9,22 @@ use tokio_util::sync::CancellationToken;
 /// The pipelines' end of the channel.
 #[derive(Clone)]
 pub(super) struct FailureReporter {
-    sender: mpsc::UnboundedSender<(String, Error)>,
+    sender: mpsc::UnboundedSender<(String, Result<(), Error>)>,
     /// Cancelled once it is certain that the process outlives a failure.
     pub stays_up: CancellationToken,
 }
 
 impl FailureReporter {
-    /// Hands the `error` of the pipeline `name` to the controller. Returns it if the term is over.
-    pub(super) fn report(&self, name: &str, error: Error) -> Result<(), Error> {
-        let sent = self.sender.send((name.to_owned(), error));
-        sent.map_err(|mpsc::error::SendError((_, error))| error)
+    /// Tells the controller how the pipeline `name` has `ended`. Returns that if the term is over.
+    pub(super) fn report(&self, name: &str, ended: Result<(), Error>) -> Result<(), Error> {
+        let sent = self.sender.send((name.to_owned(), ended));
+        sent.or_else(|mpsc::error::SendError((_, ended))| ended)
     }
 }
 
 /// The controller's end.
 pub(super) struct PipelineFailures {
-    receiver: mpsc::UnboundedReceiver<(String, Error)>,
+    receiver: mpsc::UnboundedReceiver<(String, Result<(), Error>)>,
     /// The pipelines that are enough reason to go on, and have not failed.
     working: BTreeSet<String>,
     /// The errors of those that have.
@@ -51,19 +51,24 @@ impl PipelineFailures {
         (reporter, failures)
     }
 
-    /// Waits until the last working pipeline has failed, and returns the errors in their order. Logs all but the last.
-    /// Returns only once.
+    /// Waits until the last working pipeline has ended, and returns the errors in their order. Logs all but that of the
+    /// last pipeline. Returns only once.
     pub(super) async fn until_all_failed(&mut self) -> Vec<Error> {
-        while let Some((name, error)) = self.receiver.recv().await {
+        while let Some((name, ended)) = self.receiver.recv().await {
             let was_working = self.working.remove(&name);
-            if was_working && self.working.is_empty() {
-                self.errors.push(error);
-                return std::mem::take(&mut self.errors);
-            }
+            let is_last = was_working && self.working.is_empty();
 
-            log_failure(&error, "a pipeline has stopped");
-            if was_working {
-                self.errors.push(error);
+            // When one partition of a topic fails, the others end without an error.
+            if let Err(error) = ended {
+                if !is_last {
+                    log_failure(&error, "a pipeline has stopped");
+                }
+                if was_working {
+                    self.errors.push(error);
+                }
+            }
+            if is_last && !self.errors.is_empty() {
+                return std::mem::take(&mut self.errors);
             }
         }
         std::future::pending().await

@@ -171,7 +171,7 @@ impl OpenedPipelineJob {
             match (ended, &reporter) {
                 (Err(error), Some(reporter)) if !term.is_cancelled() => {
                     let is_fenced = error.kind() == ErrorKind::Fenced;
-                    reporter.report(&name, error)?;
+                    reporter.report(&name, Err(error))?;
                     // A source may allow only one reader, and that is the new owner.
                     if is_fenced {
                         return Ok(());
@@ -183,6 +183,7 @@ impl OpenedPipelineJob {
                     }
                     Ok(())
                 }
+                (Ok(()), Some(reporter)) => reporter.report(&name, Ok(())),
                 (ended, _) => ended,
             }
         };

@@ -318,8 +318,13 @@ fn a_mirrored_topic_is_refused() {
         config.replace(&kafka::shared().address(), &other.address()),
     )
     .unwrap();
-    for verb in ["check", "run"] {
-        assert_refuses(&applier, verb, &[], &["it is a mirror of topic"]);
+    for (verb, code) in [("check", 1), ("run", 2)] {
+        let refused = applier.run(verb, &[]);
+        let said = refused.stdout + &refused.stderr;
+        assert!(
+            refused.code == Some(code) && said.contains("it is a mirror of topic"),
+            "{said}"
+        );
     }
 }
 
