@@ -307,7 +307,8 @@ fn lost_recordings_are_shipped_again_and_a_primary_without_a_process_is_unprotec
     site.wait("the backup is whole", MINUTE, is_whole);
 
     std::fs::rename(&bucket, site.folder().join("away")).unwrap();
-    std::fs::create_dir_all(&bucket).unwrap();
+    // Without the marker, the folder would count as a share that is not mounted.
+    std::fs::create_dir_all(bucket.join(".driftless")).unwrap();
     // `backup verify` would tell the process of the loss.
     site.wait("the recordings are shipped again", MINUTE, || {
         bucket.join("members/recordings").is_dir()
