@@ -61,7 +61,7 @@ pub(crate) async fn forget(
         .iter()
         .find(|view| config.names().contains(&&*view.name) && view.reasons.iter().any(is_failed))
     {
-        return Err(runs(&*retried.name));
+        return Err(runs(&retried.name));
     }
     for pipeline in &config.pipelines {
         let route = OpenPipeline::open(config, pipeline)?;

@@ -1,6 +1,7 @@
 //! Ports for servers that are killed and started again at the same address.
 
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::io::{Read as _, Write as _};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::os::linux::net::SocketAddrExt as _;
@@ -35,13 +36,13 @@ pub fn free() -> u16 {
 fn reserve_block(block: u16) -> bool {
     static RESERVED: Mutex<BTreeMap<u16, UnixDatagram>> = Mutex::new(BTreeMap::new());
     let mut reserved = RESERVED.lock().unwrap();
-    if !reserved.contains_key(&block) {
+    if let Entry::Vacant(entry) = reserved.entry(block) {
         // Only one socket can have an abstract name, and the kernel frees the name with the process.
         let name = net::SocketAddr::from_abstract_name(format!("driftless-test-ports-{block}"));
         let Ok(socket) = UnixDatagram::bind_addr(&name.unwrap()) else {
             return false;
         };
-        reserved.insert(block, socket);
+        entry.insert(socket);
     }
     true
 }

@@ -8,6 +8,7 @@
 //! - Otherwise nothing is known, and it is listed apart.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use driftless_core::convert::ItemCodec;
 use driftless_core::damage_policy::DamagePolicy;
@@ -145,7 +146,7 @@ async fn journal_keys(
     moment: JournalMoment,
 ) -> Result<ItemKeys> {
     let log = ReadOnlyJournal::of(config, reader)?;
-    let source = reader.src.clone();
+    let source = Arc::clone(&reader.src);
     blocking("read the journal", move || {
         let at = match moment {
             JournalMoment::FirstSnapshot => driftless_journal::snapshots(&log.disk, &log.keys)?
