@@ -480,7 +480,8 @@ mod tests {
         );
         let no_lanes = expected.replace(r#""lanes":2"#, r#""lanes":0"#);
         for (json, error_kind) in [
-            (r#"{"format":1}"#, ErrorKind::Config),
+            (r#"{"format":3}"#, ErrorKind::Config),
+            (r#"{"format":1}"#, ErrorKind::Corrupt),
             ("{}", ErrorKind::Corrupt),
             (&no_lanes, ErrorKind::Corrupt),
         ] {

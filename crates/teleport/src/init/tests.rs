@@ -72,7 +72,7 @@ fn pipelines(written: &InitOutput) -> Vec<YamlValue> {
         OrderedYamlMap::of(&yaml_tree::parse("output", &written.text).unwrap().value).unwrap();
     assert_eq!(
         top.iter().map(|(key, _)| key).collect::<Vec<_>>(),
-        ["state_dir", "pipelines"]
+        ["state_dir", "journal", "pipelines"]
     );
     let Some(YamlValue::List(nodes)) = top.get("pipelines") else {
         panic!("no pipelines: {}", written.text)

@@ -24,8 +24,8 @@ impl RefusalLog<'_> {
     fn add(&mut self, situation: &str, lines: &[&str]) {
         for line in lines {
             let words = Vec::from_iter(line.split(' '));
-            let config = self.pod.config();
-            let options = [&words[1..], &["-c", config.to_str().unwrap()]].concat();
+            // The length of a full path would decide where lines are broken.
+            let options = [&words[1..], &["-c", "clone.yaml"]].concat();
             let refused = self.pod.run_alone(words[0], &options);
 
             let (_, error) = refused.stderr.split_once("driftless: ").expect(line);
