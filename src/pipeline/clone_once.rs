@@ -1,11 +1,12 @@
 //! `clone`: makes one complete copy of each configured pipeline, one after the other, and exits.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Instant;
 
 use driftless_core::endpoint::SchemaSyncScope;
 use driftless_core::error::{ErrorKind, Result};
-use driftless_core::model::PipelineRecord;
+use driftless_core::model::{PipelineRecord, SourceTable};
 use driftless_core::telemetry::wait_registry::{of_pipeline, waiting};
 use driftless_engine::phase::copy_once;
 use driftless_engine::pipeline::EnginePipeline as Work;
@@ -18,6 +19,9 @@ use crate::pipeline::live_status::LiveStatus;
 use crate::pipeline::open_pipeline::OpenPipeline;
 use crate::pipeline::{brake_hold, ca_pins, compatibility, pipeline_builder, schema_sync};
 use crate::pipeline_ownership;
+
+/// LIMIT: how often one `clone` copies a source whose tables are regrouped each time.
+const COPIES: u32 = 3;
 
 /// Copies the source once, as it is now. Also works if the source's changes cannot be followed.
 ///
@@ -52,6 +56,13 @@ async fn refuse_used_copy(
     )
 }
 
+/// Whether one of the `copied` tables is gone at the source, as it is after it has become a partition.
+async fn has_lost_table(route: &OpenPipeline, copied: &[Arc<SourceTable>]) -> Result<bool> {
+    let current = route.source.store.tables().await?;
+    let names = BTreeSet::from_iter(current.iter().map(|table| &table.name));
+    Ok(copied.iter().any(|table| !names.contains(&table.name)))
+}
+
 /// Copies one pipeline. Returns `None` if told to stop before the end. The next `clone` then continues this copy.
 ///
 /// # Errors
@@ -82,21 +93,36 @@ pub(crate) async fn copy(
         () = stop.cancelled() => return Ok(None),
     };
     let owner = ownership.owner().clone();
-    let work = pipeline_builder::pipeline(&route, config, owner, status, stop.clone());
+    let new_work = || {
+        let (owner, status) = (owner.clone(), status.clone());
+        pipeline_builder::pipeline(&route, config, owner, status, stop.clone())
+    };
+    let mut work = new_work();
     let unused = refuse_used_copy(&route, record.as_ref(), work.settings.permissions);
     match stop.run_until_cancelled(Box::pin(unused)).await {
         Some(checked) => checked?,
         None => return Ok(None),
     }
     let overridden = brake_hold::edit(&route, |known| known).await?;
-    let Some(copied) = once(work, &route).await? else {
-        return Ok(None);
+    let mut copies = 1;
+    let (copied, differences) = loop {
+        let Some(copied) = once(work, &route).await? else {
+            return Ok(None);
+        };
+        let aligned = Box::pin(schema_sync::align(&route, None, SchemaSyncScope::Replica));
+        let Some(differences) = stop.run_until_cancelled(aligned).await.transpose()? else {
+            return Ok(None);
+        };
+        if schema_sync::summary(&differences).is_none()
+            || copies == COPIES
+            || !has_lost_table(&route, &copied.tables).await?
+        {
+            break (copied, differences);
+        }
+        tracing::info!(pipeline = %route.id, "the source's tables were regrouped during the copy; copying them again");
+        copies += 1;
+        work = new_work();
     };
-    let aligned = Box::pin(schema_sync::align(&route, None, SchemaSyncScope::Replica));
-    let Some(differences) = stop.run_until_cancelled(aligned).await else {
-        return Ok(None);
-    };
-    let differences = differences?;
     differences
         .iter()
         .for_each(|finding| schema_sync::log(&route, finding));

@@ -25,6 +25,7 @@ use crate::diff::item_digest;
 use crate::diff::rollback_loss::RollbackLoss;
 use crate::engine_status::{LoginProbeStatus, PipelinePhase};
 use crate::flow::redundant_delete_filter::RedundantDeleteFilter;
+use crate::phase::added_items;
 use crate::phase::copy_once::{self, CopyOutcome};
 use crate::phase::follow_changes::FollowEndReason;
 use crate::phase::stale_tables::{TableExclusionFilter, TablesReadyForResync};
@@ -429,7 +430,7 @@ async fn check_resync(
     if hold.is_some() || is_requested {
         return Ok(hold);
     }
-    copy_once::refuse_added_items(claimed, lanes, false).await?;
+    added_items::refuse_added_items(claimed, lanes, false).await?;
     item_digest::refuse_changed_items(pipeline, lanes).await?;
     brake_hold::judge_resync(claimed).await
 }

@@ -5,11 +5,11 @@
 
 use std::collections::BTreeMap;
 
+use std::collections::BTreeSet;
+
 use driftless_core::model::{
     Checkpoint, CheckpointMarker, FullScanId, PartitionId, Position, StoreItemCounts, commit_time,
 };
-
-use crate::diff::key_set_digest::KeySetDigest;
 
 /// The first step of a session.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -46,17 +46,13 @@ pub fn scope(extent: &str) -> PartitionId {
     CheckpointMarker::Scope(&hashed(extent)).id()
 }
 
-/// Returns the entry that a finished `clone` writes. It holds the digest of the sink's `keys` for the scope `extent`.
-pub fn cloned(extent: &str, keys: &KeySetDigest) -> PartitionId {
-    CheckpointMarker::Cloned(&format!("{}/{keys}", hashed(extent))).id()
-}
-
-/// Returns whether a finished `clone` has recorded a digest of its keys for the scope `extent`; see [`cloned`].
-pub(crate) fn has_key_digest(lanes: &[Checkpoint], extent: &str) -> bool {
-    let scope = hashed(extent);
-    entries(lanes).any(
-        |(entry, _)| matches!(entry, CheckpointMarker::Cloned(keys) if keys.starts_with(&scope)),
-    )
+/// Returns the digests that a finished `clone` has recorded.
+pub(crate) fn digests(lanes: &[Checkpoint]) -> BTreeSet<&str> {
+    let digest = |(entry, _)| match entry {
+        CheckpointMarker::Cloned(text) => Some(text),
+        _ => None,
+    };
+    entries(lanes).filter_map(digest).collect()
 }
 
 /// Returns the entry for the identity of the copied source.

@@ -260,6 +260,22 @@ impl TableConstraint {
     }
 }
 
+impl GeneratedColumn {
+    /// Returns the clause of `ALTER TABLE` that adds the column.
+    pub(crate) fn addition(&self) -> String {
+        let column = &self.column;
+        let name = quoted(&column.name);
+        let collation = sql_name::collate(column.collation.as_deref());
+        let formula = column.default.as_deref().unwrap_or_default();
+        let kind = if self.is_virtual { "virtual" } else { "stored" };
+        let required = if column.not_null { " not null" } else { "" };
+        format!(
+            "add {name} {}{collation} generated always as ({formula}) {kind}{required}",
+            column.type_name
+        )
+    }
+}
+
 impl ColumnDefinition {
     /// Creates a NOT NULL column of a built-in type, in binary form. `output` is the type's output function.
     pub(crate) fn built_in(

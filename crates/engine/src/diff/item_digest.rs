@@ -38,12 +38,8 @@ pub(crate) async fn refuse_changed_items(
     }
 
     let prefix = prefix(pipeline);
-    let mut entries = lanes.iter().flat_map(Checkpoint::entries);
-    let recorded = entries.find_map(|(entry, _)| match entry {
-        CheckpointMarker::Cloned(text) => text.strip_prefix(&prefix),
-        _ => None,
-    });
-    drop(entries);
+    let mut digests = session_plan::digests(lanes).into_iter();
+    let recorded = digests.find_map(|text| text.strip_prefix(&prefix));
     match recorded {
         Some(recorded) if recorded != digest(pipeline).await? => {
             pipeline.admit(preflight::UPDATE, fact)

@@ -1,6 +1,8 @@
 //! A digest of the keys of a copy. It shows whether another program has added or removed keys since `clone` finished
 //! the copy.
 
+use std::collections::BTreeMap;
+
 use driftless_core::convert::RowConverter;
 use driftless_core::error::Result;
 use driftless_core::model::{ChangeBatch, RowChange};
@@ -9,10 +11,29 @@ use crate::key_hash::key_hash;
 
 /// A digest of a set of keys, independent of their order. Items that expire are left out, because they disappear by
 /// themselves.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct KeySetDigest {
+    tables: BTreeMap<String, KeySum>,
+}
+
+/// The number of some keys, and the sum of their hashes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct KeySetDigest {
+pub(crate) struct KeySum {
     count: u64,
     sum: u64,
+}
+
+impl KeySum {
+    fn add(&mut self, count: u64, sum: u64) {
+        self.count = self.count.wrapping_add(count);
+        self.sum = self.sum.wrapping_add(sum);
+    }
+}
+
+impl std::fmt::Display for KeySum {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{}-{:016x}", self.count, self.sum)
+    }
 }
 
 impl KeySetDigest {
@@ -23,10 +44,13 @@ impl KeySetDigest {
         converter: &dyn RowConverter,
         from_sink: bool,
     ) -> Result<()> {
-        for row in page.rows() {
-            if let Some(hash) = hash(row, converter, from_sink)? {
-                self.count = self.count.wrapping_add(1);
-                self.sum = self.sum.wrapping_add(hash);
+        let mut rows = page.rows().peekable();
+        while let Some(table) = rows.peek().map(|row| row.table) {
+            let sum = self.tables.entry(table.name.clone()).or_default();
+            while let Some(row) = rows.next_if(|row| row.table.name == table.name) {
+                if let Some(hash) = hash(row, converter, from_sink)? {
+                    sum.add(1, hash);
+                }
             }
         }
         Ok(())
@@ -39,17 +63,27 @@ impl KeySetDigest {
         converter: &dyn RowConverter,
         from_sink: bool,
     ) -> Result<()> {
-        if let Some(hash) = hash(row, converter, from_sink)? {
-            self.count = self.count.wrapping_sub(1);
-            self.sum = self.sum.wrapping_sub(hash);
+        if let Some(hash) = hash(row, converter, from_sink)?
+            && let Some(sum) = self.tables.get_mut(&row.table.name)
+        {
+            sum.add(1_u64.wrapping_neg(), hash.wrapping_neg());
         }
         Ok(())
     }
-}
 
-impl std::fmt::Display for KeySetDigest {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{}-{:016x}", self.count, self.sum)
+    /// Returns the digest of all keys.
+    pub(crate) fn total(&self) -> KeySum {
+        let mut total = KeySum::default();
+        for table in self.tables.values() {
+            total.add(table.count, table.sum);
+        }
+        total
+    }
+
+    /// Returns the name and the digest of each table that has keys.
+    pub(crate) fn tables(&self) -> impl Iterator<Item = (&str, KeySum)> {
+        let filled = self.tables.iter().filter(|(_, keys)| keys.count > 0);
+        filled.map(|(name, keys)| (name.as_str(), *keys))
     }
 }
 

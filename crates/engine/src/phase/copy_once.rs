@@ -12,7 +12,6 @@ use driftless_core::error::{Error, Result};
 use driftless_core::model::{
     ChangeBatch, Checkpoint, CheckpointMarker, FullScanId, Position, SourceTable, UnixMicros,
 };
-use driftless_core::page_reader::PageReader;
 use driftless_core::row_store::RowStore;
 use driftless_core::telemetry::wait_registry::waiting;
 
@@ -22,18 +21,15 @@ use crate::diff::item_digest;
 use crate::diff::key_set_digest::KeySetDigest;
 use crate::engine_status::PipelinePhase;
 use crate::flow::resync_handoff::ResyncHandoff;
+use crate::phase::added_items::{self, AddedItems};
 use crate::phase::initial_snapshot;
-use crate::phase::resync::{OnPage, ResyncComparer, swept_ranges};
+use crate::phase::resync::{OnPage, PendingRanges, ResyncComparer, swept_ranges};
 use crate::pipeline::EnginePipeline;
 use crate::status_reason::StatusReason;
-use crate::write_admission::WriteRefusal;
 use crate::{pipeline_gauges, preflight, session_plan};
 
-/// LIMIT: the page size, in bytes, of the scan that computes the digest of the sink's keys.
-const PAGE_BYTES: usize = 1 << 20;
-
 /// The result of copying a source once.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
+#[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct CopyOutcome {
     /// Items of the source that are now in the destination.
     pub items: u64,
@@ -51,6 +47,8 @@ pub struct CopyOutcome {
     pub removed: u64,
     /// Items that only the destination has and that were kept (`force` without `prune`).
     pub kept: u64,
+    /// The source's tables, as they were copied.
+    pub tables: Vec<Arc<SourceTable>>,
     /// Digest of the keys that the destination now has, without items that expire.
     keys: KeySetDigest,
 }
@@ -87,21 +85,17 @@ pub(crate) async fn run(
     if !has_copy && (resumes || is_seeded) && !claimed.foreign {
         preflight::refuse_untrusted_source(pipeline).await?;
     }
+    let mut added = AddedItems::Possible;
     if has_copy && !resumes {
-        refuse_added_items(claimed, lanes, true).await?;
+        added = added_items::refuse_added_items(claimed, lanes, true).await?;
         item_digest::refuse_changed_items(pipeline, lanes).await?;
     }
-    waiting(
-        PREPARE,
-        pipeline
-            .sink
-            .prepare(pipeline.converter.sink_tables(&tables), first),
-    )
-    .await?;
-    let (store, one_moment) = initial_snapshot::view(pipeline).await?;
-    if one_moment {
-        refuse_other_tables(store.as_ref(), &tables).await?;
+    let prepared = prepare_sink(pipeline, &tables, first).await;
+    if prepared.is_err() && added == AddedItems::None {
+        // The first error says more. If the keys stay unrecorded, the next copy refuses, and changes nothing.
+        drop(added_items::record_keys(claimed).await);
     }
+    let (store, one_moment) = prepared?;
     pipeline.demote(false).await?;
     let walk = if resumes {
         last
@@ -136,8 +130,16 @@ pub(crate) async fn run(
         }
         let mut on_page = |page: &ChangeBatch| count(converter, now, page, &mut copied);
         let keep_extra = claimed.foreign && !pipeline.settings.permissions.prune;
-        let (tally, keys) =
-            compare(claimed, &store, compares_all, keep_extra, &mut on_page).await?;
+        let ranges = swept_ranges(pipeline).await?;
+        let (tally, keys) = compare(
+            claimed,
+            &store,
+            ranges,
+            compares_all,
+            keep_extra,
+            &mut on_page,
+        )
+        .await?;
         copied.written = loaded + tally.missing + tally.different;
         copied.removed = tally.extra - tally.kept;
         copied.kept = tally.kept;
@@ -147,24 +149,30 @@ pub(crate) async fn run(
             .settle(pipeline.converter.sink_tables(&tables))
             .await?;
     }
-    let mut entries = vec![
-        CheckpointMarker::Loaded.id(),
-        session_plan::cloned(&pipeline.settings.scope.extent, &copied.keys),
-    ];
+    let mut entries = vec![CheckpointMarker::Loaded.id()];
+    entries.extend(added_items::entries(pipeline, &copied.keys));
     entries.extend(item_digest::entry_of_copy(claimed).await?);
     initial_snapshot::finish(claimed, walk, &entries).await?;
     claimed.drain().await?;
-    Ok(copied)
+    Ok(CopyOutcome { tables, ..copied })
 }
 
-/// Fails if `view` has other tables than those for which the sink was `prepared`. The next attempt prepares it again.
-async fn refuse_other_tables(view: &dyn RowStore, prepared: &[Arc<SourceTable>]) -> Result<()> {
-    if view.tables().await? == prepared {
-        return Ok(());
+/// Prepares the sink for `tables`, and then returns [`initial_snapshot::view`]. Fails if a frozen view has other tables:
+/// the next attempt prepares the sink again.
+async fn prepare_sink(
+    pipeline: &EnginePipeline,
+    tables: &[Arc<SourceTable>],
+    is_first_copy: bool,
+) -> Result<(Arc<dyn RowStore>, bool)> {
+    let sink_tables = pipeline.converter.sink_tables(tables);
+    waiting(PREPARE, pipeline.sink.prepare(sink_tables, is_first_copy)).await?;
+    let (view, one_moment) = initial_snapshot::view(pipeline).await?;
+    if one_moment && view.tables().await? != tables {
+        return Err(Error::transient(
+            "cannot copy the source: its tables were altered while the destination was prepared",
+        ));
     }
-    Err(Error::transient(
-        "cannot copy the source: its tables were altered while the destination was prepared",
-    ))
+    Ok((view, one_moment))
 }
 
 fn count(
@@ -224,9 +232,10 @@ async fn begin(
 /// Compares the sink with the source. If `compares_all` is set, first writes the rows that are missing or different.
 /// Then removes the rows that only the sink has, unless `keep_extra` is set. No tail runs, so these writes cannot
 /// overwrite a newer change. Returns the counts, and the digest of the keys that both sides have.
-async fn compare(
+pub(super) async fn compare(
     claimed: &mut ClaimedLanes<'_>,
     store: &Arc<dyn RowStore>,
+    sink_ranges: PendingRanges,
     compares_all: bool,
     keep_extra: bool,
     on_page: &mut OnPage<'_>,
@@ -241,7 +250,6 @@ async fn compare(
         ..comparer
     };
     let work = async {
-        let sink_ranges = swept_ranges(pipeline).await?;
         if compares_all {
             comparer.walk_both(sink_ranges, on_page).await?;
         } else {
@@ -268,58 +276,4 @@ async fn compare(
     pipeline_gauges::compared(pipeline.settings.id.as_str(), &tally);
     claimed.flush().await?;
     Ok((tally, common))
-}
-
-/// Fails if this copy would remove items that another program has added since the last `clone`. If both `may_keep` and
-/// `force` are set, succeeds instead, and the copy keeps those items.
-pub(crate) async fn refuse_added_items(
-    claimed: &mut ClaimedLanes<'_>,
-    lanes: &[Checkpoint],
-    may_keep: bool,
-) -> Result<()> {
-    let pipeline = claimed.pipeline;
-    let extent = &pipeline.settings.scope.extent;
-    let may_remove = pipeline.permissions().removes_added_items();
-    if claimed.foreign
-        || may_remove
-        || session_plan::is_replaced(lanes)
-        || !session_plan::has_key_digest(lanes, extent)
-    {
-        return Ok(());
-    }
-    let keys = keys(pipeline).await?;
-    let entry = session_plan::cloned(extent, &keys);
-    if lanes.iter().any(|lane| lane.names(&entry)) {
-        return Ok(());
-    }
-    let store = Arc::clone(&pipeline.source_store);
-    let (tally, _) = compare(claimed, &store, false, true, &mut |_| Ok(())).await?;
-    if tally.extra > 0 {
-        pipeline.admit(
-            preflight::UPDATE,
-            WriteRefusal::AddedItems {
-                count: tally.extra,
-                may_keep,
-            },
-        )?;
-        claimed.foreign = true;
-    }
-    Ok(())
-}
-
-/// Returns the digest of the sink's keys, for the tables that the source has.
-async fn keys(pipeline: &EnginePipeline) -> Result<KeySetDigest> {
-    let tables = pipeline.source_store.tables().await?;
-    let store = pipeline.sink_store.as_ref();
-    let mut keys = KeySetDigest::default();
-    for (range, _) in swept_ranges(pipeline).await? {
-        if !tables.iter().any(|table| table.name == range.table.name) {
-            continue;
-        }
-        let mut pages = PageReader::new(store, &range, PAGE_BYTES);
-        while let Some(page) = pages.next().await? {
-            keys.add(&page, pipeline.converter.as_ref(), true)?;
-        }
-    }
-    Ok(keys)
 }

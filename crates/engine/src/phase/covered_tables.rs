@@ -103,20 +103,31 @@ pub(crate) async fn prove(
     if lost.is_empty() {
         return Ok(());
     }
-    Err(Error::position_lost(format!(
-        "cannot continue the replica: data is missing in these tables: {}; each was dropped in the destination, was \
-         renamed at the source, or lacks the values of a new column; a resync follows",
-        lost.join(", ")
-    ))
-    .in_tables(lost))
+    Err(data_missing(lost))
 }
 
-/// Waits for `TaskPeriods::tables`, then reads the source's tables. If the checkpoint has no table entries (`has_entries`
-/// is false), there is nothing to check, and this function never returns.
+fn data_missing(tables: Vec<String>) -> Error {
+    Error::position_lost(format!(
+        "cannot continue the replica: data is missing in these tables: {}; each was dropped in the destination, was \
+         renamed at the source, or lacks the values of a new column; a resync follows",
+        tables.join(", ")
+    ))
+    .in_tables(tables)
+}
+
+/// The result of one periodic read of both sides' tables.
+pub(crate) struct CurrentTables {
+    source: Vec<Arc<SourceTable>>,
+    /// See [`driftless_core::sink::Sink::lost`]. A table without changes would otherwise stay missing unnoticed.
+    lost: Vec<String>,
+}
+
+/// Waits for `TaskPeriods::tables`, then reads the tables. If the checkpoint has no table entries (`has_entries` is
+/// false), there is nothing to check, and this function never returns.
 pub(crate) async fn read_after_pause(
     pipeline: &EnginePipeline,
     has_entries: bool,
-) -> Result<Vec<Arc<SourceTable>>> {
+) -> Result<CurrentTables> {
     if !has_entries {
         std::future::pending::<()>().await;
     }
@@ -124,7 +135,20 @@ pub(crate) async fn read_after_pause(
         .clock
         .sleep(pipeline.settings.timing.periods.tables)
         .await;
-    pipeline.source_store.tables().await
+    let source = pipeline.source_store.tables().await?;
+    let mut lost = Vec::new();
+    if pipeline.settings.isolates_tables {
+        let followed = stale_tables::without(pipeline, source.clone());
+        let found = pipeline
+            .sink
+            .lost(pipeline.converter.sink_tables(&followed));
+        // The lanes report a destination that is unreachable or locked. The source's tables must be checked anyway.
+        lost = tokio::select! {
+            found = found => found.unwrap_or_default(),
+            () = pipeline.clock.sleep(pipeline.settings.timing.limits.facts) => Vec::new(),
+        };
+    }
+    Ok(CurrentTables { source, lost })
 }
 
 /// Checks, while the stream runs, that the copy still covers the source's tables. Only the second failure in a row is
@@ -132,17 +156,17 @@ pub(crate) async fn read_after_pause(
 /// should report the gap first, because then the journal records the gap, too.
 ///
 /// # Errors
-/// PositionLost, if the copy lacks changes that the stream will not deliver.
+/// PositionLost, if the copy lacks changes that the stream will not deliver, or the sink has lost a table.
 pub(crate) fn recheck(
     claimed: &mut ClaimedLanes<'_>,
-    tables: Result<Vec<Arc<SourceTable>>>,
+    tables: Result<CurrentTables>,
     failed_before: &mut bool,
 ) -> Result<()> {
     // Ignore the error: the stream itself detects a source that does not answer.
     let Ok(tables) = tables else { return Ok(()) };
     let streamed = streamed(
         claimed.pipeline.source_store.as_ref(),
-        &stale_tables::without(claimed.pipeline, tables),
+        &stale_tables::without(claimed.pipeline, tables.source),
     );
     let upto = match missing_entries(std::slice::from_ref(claimed.dispatcher.routed()), &streamed) {
         Err(_)
@@ -153,6 +177,9 @@ pub(crate) fn recheck(
         upto => upto?,
     };
     *failed_before = false;
+    if !tables.lost.is_empty() && stale_tables::may_isolate(claimed) {
+        return Err(data_missing(tables.lost));
+    }
     // Write no entry within a source transaction: it would commit the first half of that transaction.
     if !claimed.dispatcher.is_open() {
         replace_entries(claimed, &upto)?;

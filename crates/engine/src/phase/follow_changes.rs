@@ -52,7 +52,7 @@ enum FollowWakeup {
     Judged(Result<Option<BrakeHold>>),
     Refitted(Result<TablesReadyForResync>),
     /// The source's current tables.
-    Tables(Result<Vec<Arc<SourceTable>>>),
+    Tables(Result<covered_tables::CurrentTables>),
 }
 
 /// The tasks that run beside the tail.
@@ -72,7 +72,7 @@ struct FollowBackgroundTasks<'p> {
     /// The running build of the sink's deferred keys and indexes, which need a consistent copy.
     building: Option<BoxedFuture<'p, ()>>,
     /// The next check of the source's tables.
-    tables: BoxedFuture<'p, Vec<Arc<SourceTable>>>,
+    tables: BoxedFuture<'p, covered_tables::CurrentTables>,
     /// Whether the last check found a table whose changes the stream may have missed.
     tables_check_failed: bool,
     /// The wait for stale tables that can be resynced, and then its result.

@@ -1,5 +1,6 @@
 //! The phases of a session: what it does with its claimed lanes.
 
+pub(crate) mod added_items;
 pub mod brake_hold;
 mod consistency_tracker;
 pub mod copy_once;

@@ -65,7 +65,7 @@ pub(crate) struct ResyncComparer<'a> {
 }
 
 /// Ranges of a store, each with the position from which to read it.
-type PendingRanges = Vec<(ScanRange, Position)>;
+pub(super) type PendingRanges = Vec<(ScanRange, Position)>;
 
 impl<'a> ResyncComparer<'a> {
     /// Creates a comparer for a session that follows the source.

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use driftless_core::error::{Error, Result};
 use futures_util::future::join_all;
+use tokio_postgres::error::SqlState;
 
 use super::DestinationDatabase;
 use super::destination_session::{DestinationSession, get};
@@ -296,6 +297,27 @@ pub(crate) async fn refuse_unlogged(
         }
     }
     Ok(())
+}
+
+/// Returns whether driftless has built the keys of a table; `None` if it did not create the table.
+pub(crate) async fn settled(
+    session: &DestinationSession,
+    shape: &TableDefinition,
+) -> Result<Option<bool>> {
+    let text = "select settled from driftless.made_table where name = $1";
+    match session
+        .client
+        .query_opt_scalar(text, &[&shape.full_name()])
+        .await
+    {
+        Ok(settled) => Ok(settled),
+        // No pipeline was ever claimed in this database.
+        Err(error) if error.code() == Some(&SqlState::UNDEFINED_TABLE) => Ok(None),
+        Err(error) => Err(translate(
+            &error,
+            "look up which tables of the destination driftless created",
+        )),
+    }
 }
 
 fn same_type(existing: &DestinationColumn, column: &ColumnDefinition) -> bool {

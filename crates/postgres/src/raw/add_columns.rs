@@ -16,9 +16,9 @@ use tokio_postgres::error::SqlState;
 use super::schema::SchemaCopyStage;
 use super::schema_follower::SchemaCopyingDestination;
 use crate::destination::destination_session::DestinationSession;
-use crate::destination::destination_table::{DestinationColumn, DestinationTable};
+use crate::destination::destination_table::{DestinationColumn, DestinationTable, settled};
 use crate::destination::{DestinationDatabase, create_table, lock_waits};
-use crate::errors::translate;
+use crate::errors::{translate, translate_of_rows};
 use crate::sql_name;
 use crate::table_definition::{ColumnDefinition, TableDefinition};
 
@@ -46,7 +46,7 @@ pub(crate) async fn widen(
     }) {
         return Err(Error::position_lost(format!(
             "cannot write to table {:?} of the destination: its column {:?} was dropped there; do not add it yourself: the \
-             table is resynced at its next change, or when driftless starts",
+             table is resynced within a minute",
             target.name, column.name
         )));
     }
@@ -115,6 +115,49 @@ pub(crate) async fn add_columns(
         }
     }
     destination.record_fit(shape);
+    Ok(true)
+}
+
+/// Adds the generated columns of `shape` that `target` lacks, if driftless has created that table. Returns whether it
+/// has added any. The table can take rows without them, so if the server refuses one, the comparison of the schemas
+/// reports it.
+pub(crate) async fn add_generated_columns(
+    session: &DestinationSession,
+    follower: &SchemaCopyingDestination,
+    target: &DestinationTable,
+    shape: &Arc<TableDefinition>,
+) -> Result<bool> {
+    let destination = &*follower.destination;
+    let generated = shape.generated.iter();
+    let new = Vec::from_iter(generated.filter(|one| target.column(&one.column.name).is_none()));
+    if new.is_empty() || destination.is_schema_manual || settled(session, shape).await?.is_none() {
+        return Ok(false);
+    }
+    if new.iter().any(|one| needs_objects(&one.column)) {
+        create_types(session, follower, shape).await?;
+    }
+
+    let clauses = Vec::from_iter(new.iter().map(|one| one.addition())).join(", ");
+    let sql = format!("alter table {} {clauses}", target.sql);
+    let sql = lock_waits::with_short_timeout(&sql);
+    if let Err(error) = session.client.batch_execute(&sql).await {
+        let attempt = format!(
+            "add a generated column to table {:?} of the destination",
+            target.name
+        );
+        let error = translate_of_rows(&error, attempt);
+        if lock_waits::is_locked(&error) {
+            return Err(lock_waits::with_lock_holder(destination, error, &target.sql).await);
+        }
+        if error.kind().is_transient() {
+            return Err(error);
+        }
+        tracing::warn!(%error, "the destination refused a part of the schema");
+        return Ok(false);
+    }
+    for one in new {
+        tracing::info!(table = %target.name, column = %one.column.name, "added a column of the source to the destination table");
+    }
     Ok(true)
 }
 

@@ -46,8 +46,11 @@ pub(crate) async fn align(
     shapes.retain(|shape| counterpart(shape).is_some());
     if how == SchemaSyncScope::DryRun {
         shapes.retain(|shape| {
-            counterpart(shape)
-                .is_some_and(|other| !has_new_column(shape, other) && !has_other_type(shape, other))
+            counterpart(shape).is_some_and(|other| {
+                !has_new_column(shape, other)
+                    && !has_new_generated_column(shape, other)
+                    && !has_other_type(shape, other)
+            })
         });
     }
     if shapes.is_empty() {
@@ -82,14 +85,15 @@ pub(crate) async fn align(
             .iter()
             .filter_map(|shape| Some((shape, counterpart(shape)?)))
         {
-            if has_new_column(shape, other)
+            if has_other_type(shape, other) {
+                note(extend_types::extend(&session, shape).await)?;
+            }
+            if (has_new_column(shape, other) || has_new_generated_column(shape, other))
                 && let Some(target) =
                     DestinationTable::find(&session, &shape.schema, &shape.name).await?
             {
                 note(add_columns::widen(&session, follower, &target, shape).await)?;
-            }
-            if has_other_type(shape, other) {
-                note(extend_types::extend(&session, shape).await)?;
+                note(add_columns::add_generated_columns(&session, follower, &target, shape).await)?;
             }
         }
         note(schema.create_tables(&session, &shapes, false).await)?;
@@ -121,6 +125,11 @@ fn has_new_column(source: &TableDefinition, sink: &TableDefinition) -> bool {
         .columns
         .iter()
         .any(|column| sink.column(&column.name).is_none())
+}
+
+fn has_new_generated_column(source: &TableDefinition, sink: &TableDefinition) -> bool {
+    let is_new = |name: &str| sink.all_columns().all(|column| column.name != name);
+    source.generated.iter().any(|one| is_new(&one.column.name))
 }
 
 fn has_other_type(source: &TableDefinition, sink: &TableDefinition) -> bool {

@@ -24,7 +24,7 @@ use crate::destination::lock_waits;
 use crate::errors::{join_findings, translate};
 use crate::raw::add_columns::unfilled;
 use crate::raw::index_names;
-use crate::raw::schema::SchemaCopyStage;
+use crate::raw::schema::{RegroupedTables, SchemaCopyStage};
 use crate::raw::schema_follower::SchemaCopyingDestination;
 use crate::session::TypedQueries as _;
 use crate::table_definition::TableDefinition;
@@ -47,12 +47,15 @@ pub(crate) async fn lost(
     let session = DestinationSession::for_schema(destination).await?;
     let shapes = TableDefinition::of_all(tables)?;
     destination.load_fits(&session.client).await?;
-    for (shape, target) in shapes
-        .iter()
-        .zip(DestinationTable::find_all(&session, &shapes).await)
-    {
+    // A writer may add a column meanwhile, which must not look like one that was dropped.
+    let fitted = Vec::from_iter(
+        shapes
+            .iter()
+            .map(|shape| destination.fitted(&shape.full_name())),
+    );
+    let targets = DestinationTable::find_all(&session, &shapes).await;
+    for ((shape, before), target) in shapes.iter().zip(fitted).zip(targets) {
         let target = target.map_err(|error| error.in_tables([shape.full_name()]))?;
-        let before = destination.fitted(&shape.full_name());
         let is_unfilled = |target: &DestinationTable| {
             before.is_some_and(|before| !unfilled(target, shape, &before).is_empty())
         };
@@ -60,13 +63,21 @@ pub(crate) async fn lost(
             lost.push(shape.full_name());
         }
     }
-    if let Some(schema) = follower
-        .schema()
-        .filter(|_| shapes.iter().any(|shape| shape.partition_key.is_some()))
-    {
-        lost.extend(schema.regrouped(&session, &shapes).await?);
-    }
+    let regrouped = regrouped(&session, follower, &shapes).await?;
+    lost.extend(regrouped.roots.into_iter().chain(regrouped.detached));
     Ok(lost)
+}
+
+async fn regrouped(
+    session: &DestinationSession,
+    follower: &SchemaCopyingDestination,
+    shapes: &[Arc<TableDefinition>],
+) -> Result<RegroupedTables> {
+    let has_partitions = shapes.iter().any(|shape| shape.partition_key.is_some());
+    match follower.schema() {
+        Some(schema) if has_partitions => Box::pin(schema.regrouped(session, shapes)).await,
+        _ => Ok(RegroupedTables::default()),
+    }
 }
 
 /// Creates the tables that must exist before the first change: see [`driftless_core::sink::Sink::prepare`].
@@ -101,8 +112,7 @@ pub(super) async fn prepare(
     {
         Box::pin(schema.rename_tables(&session, &shapes)).await?;
     }
-    let mut survey =
-        DestinationTableDifferences::of(&session, follower, &shapes, next, false).await?;
+    let mut survey = survey(&session, follower, &shapes, next, false).await?;
     // With `load`, keys and indexes are built only after the first copy. So find out now whether the server would
     // refuse them. Without `load`, `create_tables` builds them at once.
     if load && follower.schema().is_none() {
@@ -160,6 +170,25 @@ pub(super) async fn prepare(
     Ok(())
 }
 
+/// Compares the destination's tables with `shapes`. A detached partition counts as missing, because it is created again.
+async fn survey<'a>(
+    session: &'a DestinationSession,
+    follower: &'a SchemaCopyingDestination,
+    shapes: &[Arc<TableDefinition>],
+    next: UpcomingRowOrigin,
+    is_dry: bool,
+) -> Result<DestinationTableDifferences<'a>> {
+    let detached = regrouped(session, follower, shapes).await?.detached;
+    let (detached, others): (Vec<_>, Vec<_>) = shapes
+        .iter()
+        .cloned()
+        .partition(|shape| detached.contains(&shape.full_name()));
+    let mut survey =
+        DestinationTableDifferences::of(session, follower, &others, next, is_dry).await?;
+    survey.missing.extend(detached);
+    Ok(survey)
+}
+
 /// Creates the table `audit_version`, unless Teleport has done so. That table tells Teleport that the table of audit
 /// events exists.
 async fn create_audit_version(session: &DestinationSession) -> Result<()> {
@@ -189,19 +218,18 @@ pub(crate) async fn refusals(
     tables: &[Arc<SourceTable>],
     load: bool,
 ) -> Result<Vec<CheckFinding>> {
-    let mut survey = DestinationTableDifferences::of(
+    let shapes = TableDefinition::of_all(tables)?;
+    let mut survey = survey(
         session,
         follower,
-        &TableDefinition::of_all(tables)?,
+        &shapes,
         UpcomingRowOrigin::of(load),
         true,
     )
     .await?;
     survey.findings.extend(
         match follower.schema().filter(|_| !survey.missing.is_empty()) {
-            Some(schema) => {
-                Box::pin(schema.preflight(session, &TableDefinition::of_all(tables)?)).await?
-            }
+            Some(schema) => Box::pin(schema.preflight(session, &shapes)).await?,
             None => dry_run(session, &survey.missing).await?,
         },
     );
@@ -275,6 +303,16 @@ pub(crate) async fn settle(
         )
     })?;
     let shapes = TableDefinition::of_all(tables)?;
+    // The dump from which it was created was of another moment than its rows.
+    if let Some(name) = regrouped(&session, follower, &shapes)
+        .await?
+        .detached
+        .first()
+    {
+        return Err(Error::transient(format!(
+            "cannot finish table {name:?}: it is a partition in the destination, and no longer at the source"
+        )));
+    }
     if let Some(schema) = follower.schema().filter(|_| {
         shapes
             .iter()

@@ -4,12 +4,11 @@ use std::sync::Arc;
 
 use driftless_core::error::{Error, ErrorKind, Result};
 use driftless_core::model::CheckFinding;
-use tokio_postgres::error::SqlState;
 
 use super::teleport_tables;
 use crate::catalog;
 use crate::destination::destination_session::DestinationSession;
-use crate::destination::destination_table::DestinationTable;
+use crate::destination::destination_table::{DestinationTable, settled};
 use crate::errors::translate;
 use crate::raw::schema::schema_diff;
 use crate::raw::schema_follower::SchemaCopyingDestination;
@@ -210,6 +209,12 @@ impl<'a> DestinationTableDifferences<'a> {
             extend_types::extend(session, shape).await?;
             destination.tables_changed();
         }
+        if may_widen
+            && !is_dry
+            && add_columns::add_generated_columns(session, follower, &target, shape).await?
+        {
+            destination.tables_changed();
+        }
         destination.record_fit(shape);
         Ok(())
     }
@@ -362,22 +367,4 @@ fn needs_total_order(shape: &TableDefinition) -> Option<CheckFinding> {
     let advice =
         "capture it into a topic with `partitions: 1`, or drop the index and restart the capture";
     Some(CheckFinding::error(what, advice))
-}
-
-/// Returns whether driftless has built the keys of a table; `None` if it did not create the table.
-async fn settled(session: &DestinationSession, shape: &TableDefinition) -> Result<Option<bool>> {
-    let text = "select settled from driftless.made_table where name = $1";
-    match session
-        .client
-        .query_opt_scalar(text, &[&shape.full_name()])
-        .await
-    {
-        Ok(settled) => Ok(settled),
-        // No pipeline was ever claimed in this database.
-        Err(error) if error.code() == Some(&SqlState::UNDEFINED_TABLE) => Ok(None),
-        Err(error) => Err(translate(
-            &error,
-            "look up which tables of the destination driftless created",
-        )),
-    }
 }

@@ -124,8 +124,8 @@ impl Workload {
                 } else if is_stopped(&reason, table) {
                     self.count("replica tables named as stopped");
                     named.push(*table);
-                } else if self.has_named_columns(replica, site, log_start, table) {
-                    self.count("replica tables with equal rows and a named difference in columns");
+                } else if self.keeps_dropped_column(replica, site, log_start, table) {
+                    self.count("replica tables equal, with a dropped column that is named");
                     named.push(*table);
                 } else {
                     return true;
@@ -154,10 +154,10 @@ impl Workload {
         query(copy, &rows) == Ok(self.source.run(&rows))
     }
 
-    /// Whether all replicated values are equal, and driftless says that the table's definition differs. That is so after
-    /// the source has dropped a column, or has got a generated one. `check` compares definitions only if it finds no
-    /// other error, so what `run` has logged after the offset `log_start` counts too.
-    fn has_named_columns(
+    /// Whether all columns of the source are equal, and driftless says that the table's definition differs. It never
+    /// drops a column of the replica. `check` compares definitions only if it finds no other error, so what `run` has
+    /// logged after the offset `log_start` counts too.
+    fn keeps_dropped_column(
         &self,
         replica: &PgDb,
         site: &TestSite,
@@ -166,7 +166,7 @@ impl Workload {
     ) -> bool {
         let columns = self.source.run(&format!(
             "select string_agg(attname, ', ') from pg_attribute \
-             where attrelid = '{table}'::regclass and attnum > 0 and not attisdropped and attgenerated = ''"
+             where attrelid = '{table}'::regclass and attnum > 0 and not attisdropped"
         ));
         let names_it = |line: &str| line.contains("differs in") && has_word(line, table);
         self.is_equal(replica, table, &columns)
@@ -343,8 +343,6 @@ fn migrations_beside_run_clone_and_backup_neither_fail_nor_drift() {
     if !bench.status.success() || !report.contains("number of failed transactions: 0 ") {
         workload.fault(format!("pgbench got an error: {bench:?}"));
     }
-    // A dropped table is copied again at its next change.
-    workload.commit(&stream.next_write());
     let tables = Vec::from_iter(stream.table_names().chain(["ledger"]).chain(PGBENCH_TABLES));
     workload.judge_replica(&replica, &site, log_start, &tables);
     assert!(program.stop(PATIENCE).success(), "{}", site.log());

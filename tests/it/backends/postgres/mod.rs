@@ -10,6 +10,7 @@ mod migration_stream;
 mod migrations;
 mod pgbench;
 mod poolers;
+mod regrouped_tables;
 mod rewritten_tables;
 mod routine_operations;
 mod schema_changes;

@@ -189,14 +189,15 @@ fn rows_of_a_partition_that_came_just_before_a_crash_and_left_after_it_are_remov
 fn a_partition_that_cannot_be_attached_stops_only_its_table() {
     let route = route("unattached");
     let (source, sink, site) = &route;
-    source.run(&format!("{PARTITIONED}; {TABLES}"));
+    source.run(&format!(
+        "{PARTITIONED}; {TABLES}; alter table events add unused int"
+    ));
     let program = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
 
+    // The replica keeps the column, and the new partition lacks it.
     let fill = fill_new_partition("events_1");
-    source.run(&format!(
-        "alter table events add twice int generated always as (id * 2) stored; {fill}"
-    ));
+    source.run(&format!("alter table events drop unused; {fill}"));
     let remedy = r#"drop table "public"."events", "public"."events_1" cascade"#;
     until_stopped(site, remedy);
     others_continue(&route);

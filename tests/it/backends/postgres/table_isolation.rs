@@ -34,6 +34,43 @@ fn add_a_table(route @ (source, sink, site): &(PgDb, PgDb, TestSite)) {
 }
 
 #[test]
+fn an_idle_table_follows_a_generated_column_and_returns_if_the_replica_loses_it() {
+    let route @ (source, sink, site) = &route("idle_table");
+    source.run(TABLES);
+    site.timing("tables=300ms");
+    let _program = site.start("run", &[]);
+    site.until_caught_up(PATIENCE);
+
+    source.run(
+        "create function twice(int) returns int immutable return $1 * 2;
+         alter table t add doubled int generated always as (twice(n)) stored",
+    );
+    until_alike(route, ROWS);
+    sink.run("drop table t");
+    until_alike(route, ROWS);
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn a_new_partition_follows_a_generated_column() {
+    for (name, more) in [("generated", ""), ("generated_journal", JOURNAL)] {
+        let route @ (source, _, site) = &route_with(name, more);
+        source.run(
+            "create table t (id int primary key) partition by list (id);
+             create table t_1 partition of t for values in (1); insert into t values (1)",
+        );
+        let _program = site.start("run", &[]);
+        site.until_caught_up(PATIENCE);
+
+        source.run(
+            "alter table t add label text not null generated always as ('no. ' || id::text) stored;
+             create table t_2 partition of t for values in (2); insert into t values (2)",
+        );
+        until_alike(route, ROWS);
+    }
+}
+
+#[test]
 #[ignore = "make test-long"]
 fn a_migration_stops_only_its_table_until_its_statement_is_run() {
     for (name, is_running, more) in [

@@ -106,6 +106,15 @@ pub(crate) enum SchemaCopyStage {
     Live,
 }
 
+/// The replicated tables that the destination's outdated partitions concern.
+#[derive(Default)]
+pub(crate) struct RegroupedTables {
+    /// Those that have lost partitions at the source.
+    pub roots: BTreeSet<String>,
+    /// Those that the destination still has as such a partition.
+    pub detached: BTreeSet<String>,
+}
+
 /// One database, with the last dump of its schema and the state of the catalog at that time.
 struct SchemaDumpCache(
     PostgresConnector,
@@ -291,19 +300,21 @@ impl SchemaSync {
         })
     }
 
-    /// Returns the tables from which [`Self::create_tables`] will drop partitions.
+    /// Returns the tables whose partitions [`Self::create_tables`] will drop.
     pub(crate) async fn regrouped(
         &self,
         session: &DestinationSession,
         shapes: &[Arc<TableDefinition>],
-    ) -> Result<BTreeSet<String>> {
-        Ok(self
-            .inventory(session, shapes)
-            .await?
-            .stale()
-            .iter()
-            .map(|(_, one)| one.root.text())
-            .collect())
+    ) -> Result<RegroupedTables> {
+        let all = self.inventory(session, shapes).await?;
+        let mut regrouped = RegroupedTables::default();
+        for (name, partition) in all.stale() {
+            regrouped.roots.insert(partition.root.text());
+            if all.shapes.contains_key(name) {
+                regrouped.detached.insert(name.text());
+            }
+        }
+        Ok(regrouped)
     }
 
     /// Renames the tables that the source has renamed. A resync must follow.
@@ -479,7 +490,7 @@ impl SchemaSync {
                 )),
             });
         }
-        all.attach(&source, sink)
+        all.attach(&source, sink, &names)
             .await
             .inspect(|()| source.give_back())?;
         tracing::info!(tables = names.len(), "created tables in the destination");
@@ -510,6 +521,19 @@ impl SchemaSync {
             &dumps.source.entries,
             is_unrecorded,
         ));
+        // An existing table may have rows that do not belong into its new parent: see `TableInventory::attach`.
+        let attaches_existing = |entry: &&PgDumpTocEntry| {
+            entry.kind == "TABLE ATTACH"
+                && in_sink.contains(&["TABLE", &entry.schema, &entry.name, ""])
+        };
+        skipped.extend(
+            dumps
+                .source
+                .entries
+                .iter()
+                .filter(attaches_existing)
+                .map(|entry| entry.id),
+        );
         let is_due = |entry: &PgDumpTocEntry| match stage {
             // No role may read rows before their policies are there.
             SchemaCopyStage::Tables => {

@@ -365,17 +365,7 @@ pub(super) fn alterations(source: &TableDefinition, sink: &TableDefinition) -> O
         .generated
         .iter()
         .filter(|one| !is_kept(&one.column.name));
-    all.extend(added.map(|GeneratedColumn { column, is_virtual }| {
-        let name = quoted(&column.name);
-        let collation = sql_name::collate(column.collation.as_deref());
-        let formula = column.default.as_deref().unwrap_or_default();
-        let kind = if *is_virtual { "virtual" } else { "stored" };
-        let required = if column.not_null { " not null" } else { "" };
-        format!(
-            "add {name} {}{collation} generated always as ({formula}) {kind}{required}",
-            column.type_name
-        )
-    }));
+    all.extend(added.map(GeneratedColumn::addition));
     (!all.is_empty()).then(|| format!("alter table {} {};", source.table_name(), all.join(", ")))
 }
 

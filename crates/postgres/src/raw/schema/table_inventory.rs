@@ -271,8 +271,14 @@ impl TableInventory {
         Ok(())
     }
 
-    /// Attaches the partitions that exist, and gives them their rows that have arrived in a default partition.
-    pub(super) async fn attach(&self, source: &Client, sink: &Client) -> Result<()> {
+    /// Empties and attaches those partitions among `names` that exist, and gives them their rows that have arrived in a
+    /// default partition.
+    pub(super) async fn attach(
+        &self,
+        source: &Client,
+        sink: &Client,
+        names: &[String],
+    ) -> Result<()> {
         // The dump may be newer than the check that refuses unlogged partitions.
         let is_partition = |name| self.source.get(name).is_some_and(|one| one.place.is_some());
         let unlogged = self
@@ -289,7 +295,7 @@ impl TableInventory {
         for (name, one) in self
             .missing()
             .into_iter()
-            .filter(|(name, _)| self.sink.contains_key(name))
+            .filter(|(name, _)| self.sink.contains_key(name) && names.contains(&name.text()))
         {
             let Some((parent, bounds)) = &one.place else {
                 continue;
@@ -310,7 +316,7 @@ impl TableInventory {
                  insert into {name} ({columns}) overriding system value select * from moved; \
                  alter table {parent} attach partition {name} {bounds}"
             );
-            // It fails if the source's table has got a generated column, for example. The other tables can go on.
+            // It fails if the source's table has lost a column, for example. The other tables can go on.
             sink.batch_execute(&sql).await.map_err(|error| {
                 let attempt = format!("attach partition {name} in the destination");
                 let error = translate(&error, attempt);
