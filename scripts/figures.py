@@ -23,8 +23,15 @@ END = "<!-- End of that part. -->"
 
 OURS = "driftless"
 TITLES = {"far": "With one side far away", "peers": "On one machine", "scaling": "By size"}
-# The peers of the chart. The tables have all.
-RIVALS = ("native", "native replication", "native table sync", "make-mirror", "pg_restore")
+# The peers of the chart, with the names that it gives them. The tables have all.
+RIVALS = {
+    "native": "PostgreSQL's built-in logical replication",
+    "native replication": "PostgreSQL's built-in logical replication",
+    "native table sync": "PostgreSQL's built-in logical replication",
+    "make-mirror": "etcdctl make-mirror",
+    "pg_restore": "pg_restore",
+}
+PEERS_TITLE = "Speed of driftless, relative to each database's own tool"
 # How many times as fast as a peer driftless wants to be, by patterns of "setup: work, items: peer". The first match
 # counts. A bare client or a disk does less than driftless, so its goal is under 1.
 GOALS = {
@@ -108,29 +115,45 @@ def svg(height, parts):
     return "\n".join([head, '<rect width="100%" height="100%" rx="8" fill="#fff"/>', *parts, "</svg>\n"])
 
 
+def heading(y, words, size):
+    return f'<text x="20" y="{y}" font-size="{size}" font-weight="bold" fill="#1c2024">{html.escape(words)}</text>'
+
+
+def bar_label(setup, work, items):
+    """Leaves out the backend, which the rival's name implies."""
+    _, _, distance = setup.partition(", ")
+    distance = distance.replace("src ", "source ").replace("dst ", "destination ")
+    return ", ".join(filter(None, [work, f"{count(items)} items", distance]))
+
+
 def peers_chart(cases):
-    rows = [
-        (f"{setup}: {work}, {count(items)}", ratio)
-        for (_, setup, work, items), programs in cases.items()
-        for peer, ratio in ratios(programs).items()
-        if peer in RIVALS
-    ]
+    bars = defaultdict(list)
+    for (_, setup, work, items), programs in sorted(cases.items(), key=lambda case: case[0][3]):
+        for peer, ratio in ratios(programs).items():
+            if peer in RIVALS:
+                bars[RIVALS[peer]].append((bar_label(setup, work, items), ratio))
     # Longer bars are cut, so that those near 1 can be told apart.
-    left, unit, longest = 560, 90, 3
-    height = 28 * len(rows) + 50
-    parts = []
-    for n, (what, ratio) in enumerate(rows):
-        y, width = 28 * n + 30, min(ratio, longest) * unit
-        parts += [
-            text(left - 10, y, what, "end"),
-            f'<rect x="{left}" y="{y - 14}" width="{width:.0f}" height="18" fill="{COLOURS[ratio < 1]}"/>',
-            text(left + max(width, unit) + 6, y, f"{ratio:.2f} ×"),
-        ]
-    parts += [
-        f'<path d="M{left + unit},10V{height - 32}" stroke="#1c2024" stroke-dasharray="3"/>',
-        text(left + unit, height - 14, "as fast as the backend's own tool", "middle"),
+    left, unit, longest = 540, 90, 3.25
+    parts = [
+        f"<title>{html.escape(PEERS_TITLE)}</title>",
+        heading(34, PEERS_TITLE, 20),
+        text(20, 58, "Longer is faster. Blue: driftless is faster. Orange: it is slower."),
     ]
-    return svg(height, parts)
+    y = 58
+    for rival, rows in sorted(bars.items(), key=lambda group: -len(group[1])):
+        y += 40
+        parts += [heading(y, f"Compared with {rival}", 15), text(left + unit, y, "same speed", "middle")]
+        line = f'<path d="M{left + unit},{y + 6}v{26 * len(rows) + 4}" stroke="#1c2024" stroke-dasharray="3"/>'
+        for what, ratio in rows:
+            y += 26
+            width = min(ratio, longest) * unit
+            parts += [
+                text(left - 10, y, what, "end"),
+                f'<rect x="{left}" y="{y - 14}" width="{width:.0f}" height="18" fill="{COLOURS[ratio < 1]}"/>',
+                text(left + max(width, unit) + 6, y, f"{ratio:.2f} ×"),
+            ]
+        parts.append(line)
+    return svg(y + 24, parts)
 
 
 def panel(left, title, cases, value):

@@ -11,7 +11,10 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[1]
 IMAGES, TARGET = ROOT / "docs/images", Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target"))
-COLUMNS, ROWS, HEIGHT = 92, 24, 20
+COLUMNS, ROWS, HEIGHT = 92, 26, 20
+TITLE = "driftless demo: a cluster survives a deleted role, a wipe, a lost region, and losing both"
+# How long the recording shows its first screen, and its last one.
+FIRST_SECONDS, LAST_SECONDS = 12, 6
 
 
 def save(name, width, height, style, parts):
@@ -26,7 +29,10 @@ def page():
 
 
 def demo():
-    """Records the demo as it runs, and adds time to read before each disaster."""
+    """Records the demo as it runs, and adds time to read before each disaster.
+
+    The recording opens on a full screen, which is also what a viewer without animation shows, and then scrolls.
+    """
     begun, lines = time.monotonic(), []
     with subprocess.Popen([os.environ["DRIFTLESS"], "demo"], stdout=subprocess.PIPE, text=True) as running:
         for line in running.stdout:
@@ -35,20 +41,25 @@ def demo():
             parts = textwrap.wrap(line, COLUMNS, subsequent_indent=" " * 5, break_on_hyphens=False) or [""]
             lines += [(time.monotonic() - begun, colour, part) for part in parts]
     assert running.returncode == 0
-    seconds = lines[-1][0] + 6
+    start = lines[ROWS][0] - FIRST_SECONDS
+    seconds = lines[-1][0] - start + LAST_SECONDS
 
-    def frames(name, rows):
-        steps = {f"{(at - lines[0][0]) / seconds:.1%}": rows(n + 1) * HEIGHT for n, (at, *_) in enumerate(lines)}
-        steps["100%"] = rows(len(lines)) * HEIGHT
-        rules = "".join(f"{at}{{transform:translateY({y}px)}}" for at, y in steps.items())
-        return f"@keyframes {name}{{{rules}}}#{name}{{animation:{name} {seconds:.0f}s step-end infinite}}"
+    scrolled = {f"{(at - start) / seconds:.1%}": rows for rows, (at, *_) in enumerate(lines[ROWS:], 1)}
+    steps = {"0%": 0, **scrolled, "100%": len(lines) - ROWS}
+    rules = "".join(f"{at}{{transform:translateY({-rows * HEIGHT}px)}}" for at, rows in steps.items())
+    style = "text{font-family:monospace;font-size:14px;white-space:pre}"
+    style += f"@keyframes scroll{{{rules}}}#text{{animation:scroll {seconds:.0f}s step-end infinite}}"
+    style += "@media (prefers-reduced-motion){#text{animation:none}}"
 
-    style = f"text{{font:14px monospace;white-space:pre}}#cover{{transform:translateY({ROWS * HEIGHT}px)}}"
-    style += frames("text", lambda n: min(0, ROWS - n)) + frames("cover", lambda n: min(n, ROWS))
     texts = [f'<text y="{n * HEIGHT + 15}" fill="{ink}">{html.escape(text)}</text>' for n, (_, ink, text) in enumerate(lines)]
-    fill = 'width="100%" height="100%" fill="#111314"'
-    screen = [f'<svg x="16" y="16" width="788" height="{ROWS * HEIGHT}"><g id="text">', *texts, f'</g><rect id="cover" {fill}/></svg>']
-    save("demo.svg", 820, ROWS * HEIGHT + 32, style, [f'<rect {fill} rx="8"/>', *screen])
+    window = [
+        f"<title>{TITLE}</title>",
+        '<rect width="100%" height="100%" fill="#111314" rx="8"/>',
+        f'<text x="16" y="23" fill="#b0b4ba">{TITLE}</text>',
+        '<path d="M0,36H820" stroke="#43484e"/>',
+    ]
+    screen = [f'<svg x="16" y="48" width="788" height="{ROWS * HEIGHT}"><g id="text">', *texts, "</g></svg>"]
+    save("demo.svg", 820, ROWS * HEIGHT + 64, style, window + screen)
 
 
 if __name__ == "__main__":
