@@ -20,6 +20,10 @@ sandbox.REGIONS = ("us-east-1", "us-west-2")
 import aws  # It reads the regions when it is imported.
 
 CONFIG, STATE = Path("/etc/driftless/clone.yaml"), Path("/var/lib/driftless")
+# The entries of /etc and /var/lib that the tests or the pages write.
+REPLACED = {"driftless", "driftless-keys", "teleport", "teleport.yaml", "systemd", "passwd", "group", "hosts"}
+# Stands in for /mnt, which may hold the checkout.
+MOUNTS = Path("/run/mnt")
 NOT_ROOT = ["unshare", "--map-user=1", "--map-group=1"]
 PROGRAMS = Path(os.environ.get("DRIFTLESS_TEST_PG_BIN") or max(Path("/usr/lib/postgresql").glob("*/bin")))
 SCHEMA = """
@@ -50,7 +54,7 @@ def isolate():
         real = Path("/run", folder.name)
         mount("--mkdir", "--rbind", folder, real)
         mount("-t", "tmpfs", "-o", "mode=755", "none", folder)
-        for name in set(os.listdir(real)) - {"driftless", "driftless-keys", "teleport", "passwd", "group", "hosts"}:
+        for name in set(os.listdir(real)) - REPLACED:
             (folder / name).symlink_to(real / name)
     # Without root, the namespace has only one user.
     user = 0 if Path("/proc/self/uid_map").read_text().split()[2] == "1" else 999
@@ -75,10 +79,18 @@ class Machine(sandbox.Sandbox):
 
     def setUp(self):
         super().setUp()
+        self.install()
+        self.environment |= {"SSL_CERT_FILE": shutil.copy(self.ca, "/run"), "HOME": STATE}
+
+    def install(self):
+        """Leaves the machine as it is after the packages were installed."""
+        assert os.getpid() == 1, "without isolate(), this would change the real machine"
         for folder in (CONFIG.parent, STATE, "/var/lib/teleport"):
             mount("--mkdir", "-t", "tmpfs", "-o", "mode=750", "none", folder)
             shutil.chown(folder, "root" if folder == CONFIG.parent else "driftless", "driftless")
-        self.environment |= {"SSL_CERT_FILE": shutil.copy(self.ca, "/run"), "HOME": STATE}
+        for folder in ("/etc/driftless-keys", "/etc/systemd"):
+            mount("--mkdir", "-t", "tmpfs", "-o", "mode=755", "none", folder)
+        Path("/etc/teleport.yaml").unlink(missing_ok=True)
 
     def certify(self, host):
         self.call(*f"""openssl req -x509 -nodes -newkey rsa:2048 -subj /CN={host} -keyout {host}.key -out {host}.crt
@@ -138,6 +150,26 @@ class Postgresql(Machine):
         File(self, "backend").create()
 
 
+class Shop(Machine):
+    """Has an application's database, and an empty one on another server."""
+
+    def setUp(self):
+        super().setUp()
+        self.sides = [Orders(self, host) for host in ("db-1", "db-2")]
+        self.sides[0].sql("""set role app; create table orders (id integer primary key);
+            insert into orders select generate_series(1, 100)""", "shop")
+
+
+class Orders(Database):
+    def __init__(self, machine, host):
+        super().__init__(machine, host)
+        self.sql("create role app login replication; grant set on parameter session_replication_role to app")
+        self.sql("create database shop owner app")
+
+    def keys(self):
+        return self.sql("select id from orders order by id", "shop")
+
+
 class File:
     def __init__(self, machine, name):
         self.machine, self.folder = machine, Path("/var/lib/teleport", name)
@@ -184,6 +216,33 @@ class Sqlite(Machine):
         if self.lost.exists():
             self.lost.rename(self.sides[0].folder)
         super().start_teleport()
+
+
+class Standalone(Machine):
+    """Has one Teleport server with the default storage, which only root may read."""
+
+    def setUp(self):
+        super().setUp()
+        mount("--mkdir", "-t", "tmpfs", "-o", "mode=755", "none", MOUNTS)
+        for name in ("backups", "standby"):
+            (MOUNTS / name).mkdir()
+        self.sides = [File(self, "backend"), File(self, MOUNTS / "standby/backend")]
+        self.sides[0].create()
+        self.create_cluster()
+
+        Path("/etc/teleport.yaml").write_text("version: v3\nauth_service:\n  cluster_name: example.com\n")
+        log, now = Path("/var/lib/teleport/log"), time.gmtime()
+        (log / "records").mkdir(parents=True)
+        (log / f"records/{uuid.uuid4()}.tar").write_text("recording")
+        event = {"event": "user.login", "uid": str(uuid.uuid4()), "time": time.strftime("%FT%TZ", now), "ei": 0}
+        (log / time.strftime("%F.00:00:00.log", now)).write_text(json.dumps(event) + "\n")
+        self.call("chown", "-R", "root:", log.parent)
+
+    def wipe(self):
+        self.sides[0].sql("""begin immediate;
+            insert into events (type, created, kv_key, kv_modified)
+                select 2, strftime('%Y-%m-%d %H:%M:%f+00:00'), key, 1 from kv;
+            delete from kv; commit""")
 
 
 class Table:

@@ -27,7 +27,9 @@ NOT_RUN = {
     # These need systemd.
     r"systemctl (enable --now|restart) driftless": "restart_service",
     r"systemctl disable --now teleport": "stop_teleport",
-    r"systemctl enable --now teleport": None,
+    r"systemctl (enable --now teleport|daemon-reload)": None,
+    r"systemctl stop teleport driftless": "stop_service",
+    r"systemctl start teleport driftless": "restart_service",
     # These need a Kubernetes cluster that runs pods.
     r"helm (--kube-context first )?get values .* > \w+\.yaml": "save_values",
     r"helm --kube-context standby install driftless .*": "install_chart",
@@ -49,10 +51,16 @@ def repeat(text, start, end, at):
     return text[:at] + text[start:end] + text[at:]
 
 
+def section(text, title):
+    """Returns the part of a page under a heading of the second level."""
+    return text.split(f"\n## {title}\n")[1].split("\n## ")[0]
+
+
 class Page:
     """A subclass names the `page`, and takes its backends from a class of machine.py."""
 
     running = None
+    start_message = "claimed the pipeline"
 
     def test_works_as_it_is_written(self):
         self.follow(self.steps((ROOT / self.page).read_text()))
@@ -67,7 +75,7 @@ class Page:
         for kind, block in re.findall(r"(?ms)^ *```(\w*)\n(.*?)^ *```$", text):
             self.assertIn(kind, ["console", "text", "yaml"], block)
             if kind == "console":
-                lines = re.sub(r"\\\n|(?<!\S)# .*", "", block)
+                lines = re.sub(r"\\\n|(?<=\|)\n|(?<!\S)# .*", "", block)
                 commands = filter(None, map(str.strip, re.split(r"\n|&&", lines)))
                 last = [process for command in commands if (process := self.enter(command))] or last
             elif kind == "yaml":
@@ -104,9 +112,7 @@ class Page:
 
     def replicate(self, command):
         """Presses Ctrl-C in the last `run`, starts this one, and waits until it has caught up."""
-        if self.running and self.running.poll() is None:
-            self.running.end(signal.SIGINT)
-            self.running.output()
+        self.stop_service(command)
         self.running = self.at_terminal(f"exec {command}")
 
         def caught_up():
@@ -116,9 +122,14 @@ class Page:
             is_backed_up = all(backup["complete"] for backup in backups)
             return views and is_backed_up and all(view["state"] == "following" and view["consistent"] for view in views)
 
-        until("the pipeline is claimed", lambda: "claimed the pipeline" in printed(self.running), self.running)
+        until("the pipeline has started", lambda: self.start_message in printed(self.running), self.running)
         until("the replica follows", caught_up, self.running)
         return self.running
+
+    def stop_service(self, _):
+        if self.running and self.running.poll() is None:
+            self.running.end(signal.SIGINT)
+            self.running.output()
 
     def restart_service(self, _):
         self.replicate("driftless run")
@@ -132,13 +143,71 @@ class Page:
         self.restart_service(command)
 
 
-class Readme(Page, machine.Postgresql):
+class StandalonePage(Page):
+    """A page for `machine.Standalone`. Its service may have only a backup, and then claims no pipeline."""
+
+    start_message = "the backup follows the journal"
+
+    def follow_section(self, title):
+        self.follow(section((ROOT / self.page).read_text(), title).replace("/mnt/", f"{machine.MOUNTS}/"))
+
+    def enter(self, command):
+        """Also saves the identity that `init` prints."""
+        process = super().enter(command)
+        if process and (identity := re.search(r"AGE-SECRET-KEY-\w+", printed(process))):
+            self.write("identity.txt", identity[0] + "\n")
+        return process
+
+    def restart_service(self, command):
+        super().restart_service(command)
+        self.wait_for_status("the backup has everything", r"^Protected\..* audit up to .* recordings up to ")
+
+    def wait_for_status(self, what, pattern):
+        until(what, lambda: re.search(pattern, " ".join(self.call("driftless", "status").split())), self.running)
+
+
+class ReadmeStandalone(StandalonePage, machine.Standalone):
     page = "README.md"
 
-    def setUp(self):
-        super().setUp()
-        _, standby = machine.aws.start(self)
-        standby.create_bucket("acme-backups")
+    def test_works_as_it_is_written(self):
+        self.follow_section("Back up one Teleport server")
+
+
+class ReadmeStandby(Page, machine.Aws):
+    page = "README.md"
+
+    def steps(self, text):
+        return section(text, "Install, run and test") + section(text, "Replicate a cluster to a standby region")
+
+
+class ReadmeDatabase(Page, machine.Shop):
+    page = "README.md"
+
+    def steps(self, text):
+        return section(text, "Replicate any PostgreSQL database, etcd or DynamoDB table")
+
+
+class Standalone(StandalonePage, machine.Standalone):
+    page = "docs/tutorials/standalone.md"
+
+    def test_works_as_it_is_written(self):
+        live, replica = self.sides
+        keys = live.keys()
+        self.follow_section("Set up the backup")
+        self.follow_section("Check the backup")
+
+        self.wipe()
+        self.wait_for_status("the wipe is noticed", "was wiped")
+        self.follow_section("Restore after a wipe")
+        self.assertEqual(live.keys(), keys)
+
+        self.stop_service(None)
+        self.install()
+        self.follow_section("Restore on a new server")
+        self.assertEqual(live.keys(), keys)
+
+        self.follow_section("Add a replica")
+        self.assertEqual(replica.keys(), keys)
 
 
 class Demo(Page, machine.Sqlite):
