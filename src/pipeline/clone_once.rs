@@ -2,8 +2,9 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
+use driftless_core::backoff::RetryBackoff;
 use driftless_core::endpoint::SchemaSyncScope;
 use driftless_core::error::{ErrorKind, Result};
 use driftless_core::model::{PipelineRecord, SourceTable};
@@ -22,6 +23,10 @@ use crate::pipeline_ownership;
 
 /// LIMIT: how often one `clone` copies a source whose tables are regrouped each time.
 const COPIES: u32 = 3;
+/// LIMIT: how long `clone` tries to read the schema after the copy. Each attempt gives way to a migration.
+const WHILE_MIGRATING: RetryBackoff =
+    RetryBackoff::new(Duration::from_millis(100), Duration::from_secs(2))
+        .within(Duration::from_secs(60));
 
 /// Copies the source once, as it is now. Also works if the source's changes cannot be followed.
 ///
@@ -109,7 +114,14 @@ pub(crate) async fn copy(
         let Some(copied) = once(work, &route).await? else {
             return Ok(None);
         };
-        let aligned = Box::pin(schema_sync::align(&route, None, SchemaSyncScope::Replica));
+        let aligned = Box::pin(WHILE_MIGRATING.retry(
+            || schema_sync::align(&route, None, SchemaSyncScope::Replica),
+            |found| {
+                found
+                    .as_ref()
+                    .is_err_and(|error| error.kind().is_transient())
+            },
+        ));
         let Some(differences) = stop.run_until_cancelled(aligned).await.transpose()? else {
             return Ok(None);
         };

@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use driftless_core::error::Result;
+use driftless_core::error::{Error, Result};
 use driftless_core::model::{Checkpoint, CheckpointMarker, PartitionId, Position, SourceTable};
 use driftless_core::page_reader::PageReader;
 
@@ -101,6 +101,11 @@ pub(crate) async fn refuse_added_items(
         copy_once::compare(claimed, &store, ranges, false, true, &mut |_| Ok(())).await?;
     if tally.extra == 0 {
         return Ok(AddedItems::None);
+    }
+    if pipeline.source_store.tables().await? != tables {
+        return Err(Error::transient(
+            "cannot compare the replica with the source: its tables were altered meanwhile",
+        ));
     }
     let refusal = WriteRefusal::AddedItems {
         count: tally.extra,

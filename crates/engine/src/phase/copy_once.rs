@@ -143,7 +143,10 @@ pub(crate) async fn run(
         copied.written = loaded + tally.missing + tally.different;
         copied.removed = tally.extra - tally.kept;
         copied.kept = tally.kept;
-        copied.keys = keys;
+        // Otherwise the source's pages have given the digest. The sink's pages may lack rows that are still being written.
+        if !one_moment && !compares_all {
+            copied.keys = keys;
+        }
         pipeline
             .sink
             .settle(pipeline.converter.sink_tables(&tables))
@@ -186,6 +189,7 @@ fn count(
     for row in page.rows().filter(|row| !row.table.is_pseudo()) {
         if converter.left_out(row)?.is_some() {
             copied.skipped_unstorable += 1;
+            copied.keys.remove(row, converter, false)?;
         } else if converter.expired(row, false, now)? {
             copied.skipped_expired += 1;
         } else {

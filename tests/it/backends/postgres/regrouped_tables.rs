@@ -107,3 +107,18 @@ fn a_clone_has_no_old_rows_in_a_table_that_is_attached_after_the_snapshot() {
     assert!(program.ended(PATIENCE).success(), "{}", site.log());
     assert_alike(&source, &sink, &["logs"]);
 }
+
+#[test]
+#[ignore = "make test-long"]
+fn a_clone_that_was_interrupted_and_finished_can_be_repeated() {
+    let (source, sink, site) = route_with("resumed_twice", "parallel: 1");
+    source.run(TABLES);
+    site.spawn_until(site.command("clone", &[]), "snapshot-page", 3)
+        .kill();
+    source.run("insert into logs values (1, 1); insert into users values (4, 4); insert into logs_2 values (201, 1)");
+    site.done("clone", &[]);
+
+    source.run("delete from logs where id = 0; delete from users where id = 1; delete from logs_2 where id = 200");
+    site.done("clone", &[]);
+    assert_alike(&source, &sink, &["logs", "logs_2", "users"]);
+}
