@@ -19,8 +19,13 @@ output "teleport_values" {
   })
 }
 
+output "backup_reader_role" {
+  description = "The role that reads the backup if the cluster's account is lost. It is in the account of the backup."
+  value       = one(aws_iam_role.backup_reader[*].arn)
+}
+
 output "restore_role" {
-  description = "The role for `driftless restore`."
+  description = "The role for `driftless restore` in the cluster's account."
   value       = one(aws_iam_role.restore[*].arn)
 }
 

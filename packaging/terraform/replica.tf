@@ -14,6 +14,25 @@ resource "aws_s3_bucket" "replica" {
   bucket = each.key
 }
 
+# The parts of an interrupted upload are billed until they are removed. Teleport completes its own within a day.
+resource "aws_s3_bucket_lifecycle_configuration" "replica" {
+  for_each = local.buckets
+
+  region = each.value.region
+  bucket = aws_s3_bucket.replica[each.key].id
+
+  rule {
+    id     = "unfinished-uploads"
+    status = "Enabled"
+
+    filter {}
+
+    abort_incomplete_multipart_upload {
+      days_after_initiation = 7
+    }
+  }
+}
+
 resource "aws_s3_bucket_versioning" "replica" {
   for_each = local.buckets
 

@@ -54,7 +54,7 @@ resource "aws_eks_pod_identity_association" "pod" {
   role_arn        = aws_iam_role.pod[each.key].arn
 }
 
-# For a person who runs `driftless restore` when both EKS clusters are gone.
+# For a person who runs `driftless restore` in place, when both EKS clusters are gone.
 resource "aws_iam_role" "restore" {
   count = local.backups
 
