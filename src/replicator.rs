@@ -416,7 +416,7 @@ impl Replicator {
     /// ```
     pub async fn prepare_failover(&self, options: FailoverOptions) -> Result<PreparedFailover> {
         tracing::info!(
-            "asking both sides; a silent source takes {} s",
+            "checking both sides; if the source is unreachable, that takes {} s",
             self.config.timing.limits.answer.as_secs_f64()
         );
         Box::pin(PreparedFailover::prepare(&self.written, options)).await

@@ -18,7 +18,7 @@ use crate::cli::args::{BackupArgs, BackupCommand};
 use crate::cli::exit_codes::ProgramExitCode;
 use crate::cli::history_source::{OpenedHistorySource, window};
 use crate::cli::message::{TerminalColour, UserMessage};
-use crate::cli::result_printer::{ResultPrinter, columns, number, reach, size};
+use crate::cli::result_printer::{ResultPrinter, columns, counted, number, reach, size};
 use crate::cli::{block_on, load};
 use crate::pitr::journal_inspection::HistoryBound;
 use crate::pitr::time_resolver::BackupHistory;
@@ -108,8 +108,9 @@ async fn now(
         });
         let items = number(items);
         let bytes = size(bytes);
+        let files = counted(files as u64, "file");
         let text = format!(
-            "{name}: backed up {items} items of {source} and {files} files to {uri} ({bytes}) in {seconds:.1} s; restore \
+            "{name}: backed up {items} items of {source} and {files} to {uri} ({bytes}) in {seconds:.1} s; restore \
              this state with `--at {time}`"
         );
         printer.report("done", &value, &UserMessage::of(text))?;
@@ -151,7 +152,8 @@ async fn list(repository: &BackupRepository, printer: ResultPrinter) -> Result<(
     if let Some(hold) = hold {
         let held = format!(
             "{name}: HELD since {:.0}, because {}",
-            hold.since, hold.damage
+            hold.since,
+            hold.cause()
         );
         message.append(UserMessage::marked(TerminalColour::Red, "HELD", held));
     }
@@ -220,7 +222,7 @@ async fn verify(
         ),
     };
     let summary = format!(
-        "{}: {verdict}{advice}: {snapshots} snapshots, {} entries",
+        "{}: {verdict}{advice}: snapshots: {snapshots}, entries: {}",
         repository.settings,
         number(*entries)
     );

@@ -479,7 +479,7 @@ pub(super) fn after_failback(is_reversed: bool) -> UserMessage {
     message.blank_line();
     if !is_reversed {
         message.sentence(
-            "The replica follows `src` again. A running `driftless run` goes on by itself.",
+            "The replica follows `src` again. A running `driftless run` continues without a restart.",
         );
         return message;
     }
@@ -488,8 +488,8 @@ pub(super) fn after_failback(is_reversed: bool) -> UserMessage {
     message.append(UserMessage::marked(
         TerminalColour::Yellow,
         "WARNING",
-        "WARNING: this machine is now in the live region, and is lost with it. To stay long, run driftless in the \
-         other one.",
+        "WARNING: this machine is now in the live region, and would be lost with it. If this region stays primary, move \
+         driftless to the other one.",
     ));
     let purpose = "To go back, stop the live auth servers, and then";
     message.remedies(&[RemedyCommand::new(purpose, "driftless promote --wait")]);
@@ -555,8 +555,8 @@ pub(super) fn drill(rehearsal: &DrillReport) -> UserMessage {
 
     let mut message = if rehearsal.passed {
         let sentence = format!(
-            "{pipeline}: PASSED in {seconds:.0} s. On a scratch copy, an auth server started, signed, obeyed a new \
-             lock, and started again."
+            "{pipeline}: PASSED in {seconds:.0} s. On a scratch copy, an auth server started, signed certificates, \
+             enforced a new lock, and restarted."
         );
         UserMessage::marked(TerminalColour::Green, "PASSED", sentence)
     } else {
@@ -572,6 +572,9 @@ pub(super) fn drill(rehearsal: &DrillReport) -> UserMessage {
     }
     message.append(contents(&rehearsal.contents));
     add_warnings(&mut message, &rehearsal.warnings);
+    if !rehearsal.changed_settings.is_empty() {
+        message.field("changed", rehearsal.changed_settings.join(", "));
+    }
     if !rehearsal.untried.is_empty() {
         message.field("not tried", rehearsal.untried.join(", "));
     }

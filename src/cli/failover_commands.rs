@@ -92,7 +92,7 @@ pub(super) async fn promote(
         failover.previews().try_for_each(print)?;
         failover.dry_run(given).await?;
         printer.say(&UserMessage::of(
-            "Dry run: nothing speaks against this promotion, and nothing was changed.",
+            "Dry run: all checks passed, and nothing was changed.",
         ))?;
         return Ok(ProgramExitCode::Done);
     }

@@ -1,6 +1,8 @@
 //! `history` and `show`: chooses the journals, and prints. Both block on local files, because the process has nothing
 //! else to do.
 
+use std::cell::RefCell;
+
 use driftless_backup::{RestoreWindow, RestoreWindowTolerance};
 use driftless_core::convert::column_reader::text;
 use driftless_core::error::{Error, ErrorKind, Result};
@@ -8,6 +10,7 @@ use driftless_core::model::{BackendItem, DataLayout};
 use driftless_core::telemetry::wait_registry::waiting;
 use driftless_core::timing_settings::wall_clock;
 use driftless_core::yaml::yaml_writer::printable;
+use driftless_journal::pitr::restorable_periods;
 use driftless_journal::time_range;
 use driftless_lifecycle::{TimelineSpan, TimelineTree};
 use driftless_teleport::change_freeze::shell_word;
@@ -18,7 +21,7 @@ use jiff::Timestamp;
 use serde_json::json;
 
 use crate::backup::backup_history;
-use crate::cli::args::{HistoryArgs, HistorySourceArgs, ShowArgs};
+use crate::cli::args::{HistoryArgs, HistorySourceArgs, ShowArgs, selector};
 use crate::cli::exit_codes::ProgramExitCode;
 use crate::cli::history_source::{OpenedHistorySource, window};
 use crate::cli::message::{TerminalColour, TerminalStyle};
@@ -62,13 +65,18 @@ fn when(time: Option<Timestamp>) -> String {
 
 pub(super) fn history(options: &HistoryArgs, printer: ResultPrinter) -> Result<ProgramExitCode> {
     let archive = load(&options.archive)?;
+    let what = selector(&options.what);
     let mut query = HistoryQuery {
-        what: options.what.as_deref(),
+        what: what.as_deref(),
         since: bound(options.since.as_ref())?,
         until: bound(options.until.as_ref())?,
         diff: options.diff,
         with_secrets: options.with_secrets,
     };
+    HistoryBound::refuse_reversed(query.since.as_ref(), query.until.as_ref())?;
+
+    // The history that was listed last.
+    let previous = RefCell::new(None);
 
     block_on(async {
         let Some(history) = archive.backup_history(options.timeline).await? else {
@@ -83,8 +91,11 @@ pub(super) fn history(options: &HistoryArgs, printer: ResultPrinter) -> Result<P
                     {
                         query.since = Some(HistoryBound::from(span.from));
                     }
-                    report_late_start(span.from, &log, &query, printer)?;
-                    list(&reader, &log, &query, printer)
+                    let current = (reader, log);
+                    report_late_start(span.from, previous.take(), &current, &query, printer)?;
+                    list(&current.0, &current.1, &query, printer)?;
+                    previous.replace(Some(current));
+                    Ok(())
                 };
                 list_ancestry(&history.timelines, &query, printer, of_journal).await?;
             }
@@ -97,7 +108,7 @@ pub(super) fn history(options: &HistoryArgs, printer: ResultPrinter) -> Result<P
             query.since = Some(HistoryBound::from(with_day_before(wanted).since));
         }
         let of_backup = async |span: &TimelineSpan, query: HistoryQuery<'_>| {
-            list_backup(&archive, &history, span, &query, printer).await
+            list_backup(&archive, &history, span, &query, &previous, printer).await
         };
         list_ancestry(&history.timelines, &query, printer, of_backup).await?;
         Ok(ProgramExitCode::Done)
@@ -161,6 +172,7 @@ async fn list_backup(
     history: &BackupHistory,
     span: &TimelineSpan,
     query: &HistoryQuery<'_>,
+    previous: &RefCell<Option<(AnyPipeline, ReadOnlyJournal)>>,
     printer: ResultPrinter,
 ) -> Result<()> {
     const REMEDY: &str =
@@ -191,9 +203,10 @@ async fn list_backup(
                 .or_else(|| query.until.clone()),
             ..*query
         };
-        let (reader, log) = archive.reader_of(download)?;
-        report_late_start(began.take(), &log, query, printer)?;
-        list(&reader, &log, &part, printer)?;
+        let current = archive.reader_of(download)?;
+        report_late_start(began.take(), previous.take(), &current, query, printer)?;
+        list(&current.0, &current.1, &part, printer)?;
+        previous.replace(Some(current));
 
         if let Some(cut) = cut {
             window.since = Some(cut);
@@ -211,15 +224,26 @@ async fn list_backup(
     }
 }
 
-/// Prints the gap between the moment at which a timeline `began` and the beginning of its history.
+/// Prints the gap between the moment at which a timeline `began` and the beginning of its history, the `current` one,
+/// unless the `previous` history shows that nothing has changed in between.
 fn report_late_start(
     began: Option<Timestamp>,
-    log: &ReadOnlyJournal,
+    previous: Option<(AnyPipeline, ReadOnlyJournal)>,
+    current: &(AnyPipeline, ReadOnlyJournal),
     query: &HistoryQuery<'_>,
     printer: ResultPrinter,
 ) -> Result<()> {
-    let (earliest, _) = time_range(&log.disk)?.unzip();
-    if began.is_some() && began < earliest && query.overlaps(began, earliest) {
+    let (earliest, _) = time_range(&current.1.disk)?.unzip();
+    let is_seamless = |previous| {
+        began.is_some_and(|began| {
+            continues_without_change(&previous, current, began).unwrap_or(false)
+        })
+    };
+    if began.is_some()
+        && began < earliest
+        && query.overlaps(began, earliest)
+        && !previous.is_some_and(is_seamless)
+    {
         let gap = HistoryEntry::Gap {
             from: began,
             time: earliest,
@@ -228,6 +252,35 @@ fn report_late_start(
         print_entry(&gap, printer)?;
     }
     Ok(())
+}
+
+/// Whether the first state of the cluster in `later` is its state in `earlier` at the time `fork`, apart from heartbeats.
+fn continues_without_change(
+    earlier: &(AnyPipeline, ReadOnlyJournal),
+    later: &(AnyPipeline, ReadOnlyJournal),
+    fork: Timestamp,
+) -> Result<bool> {
+    let periods = restorable_periods(&later.1.disk, &later.1.keys)?;
+    let Some(first) = periods
+        .first()
+        .map(|period| HistoryBound::Time(period.from))
+    else {
+        return Ok(false);
+    };
+    let (_, latest) = time_range(&earlier.1.disk)?.unzip();
+    let last = (latest > Some(fork)).then(|| HistoryBound::from(Some(fork)));
+    let [earlier, later] = [earlier, later].map(std::slice::from_ref);
+
+    let mut items = UndoItemCollector::default();
+    items_at(earlier, last.as_ref(), |key, item| {
+        items.note_earlier(key, &item)
+    })?;
+    items_at(later, Some(&first), |key, item| items.note_later(key, item))?;
+    items_at(earlier, last.as_ref(), |key, item| {
+        items.keep_earlier(key, item)
+    })?;
+    let plan = items.plan(wall_clock(), false);
+    Ok(plan.documents.is_empty() && plan.remedies.is_empty() && plan.created.is_empty())
 }
 
 fn list(
@@ -330,7 +383,7 @@ pub(super) fn show(options: &ShowArgs, printer: ResultPrinter) -> Result<Program
     let at = bound(options.at.as_ref())?;
 
     block_on(async {
-        let Some(what) = &options.what else {
+        let Some(what) = &selector(&options.what) else {
             return Box::pin(show_changed(&archive, at.as_ref(), options, printer)).await;
         };
 
@@ -340,7 +393,7 @@ pub(super) fn show(options: &ShowArgs, printer: ResultPrinter) -> Result<Program
             .is_ok_and(|all| all.iter().any(|one| one.src.layout() == DataLayout::Raw));
         for what in parts_of_bot(what)
             .filter(|_| !is_raw)
-            .map_or_else(|| vec![what.clone()], Vec::from)
+            .unwrap_or_else(|| vec![what.clone()])
         {
             all.push(Box::pin(find_whole(&archive, &what, at.as_ref(), options)).await?);
         }
@@ -448,7 +501,9 @@ fn similar_name(
     what: &str,
     at: Option<&HistoryBound>,
 ) -> Option<String> {
-    let (kind, _) = what.split_once('/').filter(|(kind, _)| !kind.is_empty())?;
+    let (kind, _) = what
+        .split_once(['/', ' '])
+        .filter(|(kind, _)| !kind.is_empty())?;
     let all_of_kind = |(pipeline, log): &(AnyPipeline, ReadOnlyJournal)| {
         history::show::show(log, &*pipeline.src, kind, at, false).ok()
     };
@@ -590,6 +645,10 @@ fn print_remedies(remedies: &[(String, UndoRemedy)], printer: ResultPrinter) -> 
     for (name, remedy) in remedies {
         let (command, advice) = match remedy {
             UndoRemedy::Command(command) => (Some(command), format!("Afterwards, run: {command}")),
+            UndoRemedy::Recreate(command) => (
+                Some(command),
+                format!("`tctl create` cannot overwrite it. Repeat this undo after: {command}"),
+            ),
             UndoRemedy::Owner => (
                 None,
                 "Its integration, or a restart of Teleport, writes it again.".to_owned(),

@@ -1,10 +1,13 @@
 //! `init`: asks whether `run` may turn on a DynamoDB stream, then prints the configuration, warnings and next steps.
 
 use std::io::Write as _;
+use std::path::Path;
 
 use driftless_backup::BackupKeyring;
 use driftless_core::error::{Error, Result};
-use driftless_teleport::init::{ClusterFileFormat, InitBackupOptions, InitRequest};
+use driftless_core::yaml::SecretString;
+use driftless_core::yaml::variable_expansion::read_text;
+use driftless_teleport::init::{ClusterFileFormat, InitBackupOptions, InitRequest, configuration};
 use serde_json::json;
 
 use crate::cli::args::InitArgs;
@@ -13,71 +16,151 @@ use crate::cli::message::UserMessage;
 use crate::cli::result_printer::ResultPrinter;
 use crate::commands::init;
 use crate::commands::journal_key::JournalKeyFile;
+use crate::commands::service_setup;
+use crate::pipeline_ownership;
 
 const ABOUT_STREAMS: &str = "\
 driftless follows audit events through the stream of their DynamoDB table, which Teleport does not turn on. AWS bills \
 the requests that read it.";
 
+/// The keys of a new backup.
+struct NewBackup<'a> {
+    uri: &'a str,
+    recipients: Vec<String>,
+    /// Set unless the user has brought recipients.
+    identity: Option<SecretString>,
+}
+
+impl<'a> NewBackup<'a> {
+    /// `named` has the values of `--recipient`.
+    fn new(uri: &'a str, named: &[String]) -> Result<Self> {
+        if named.is_empty() {
+            let (identity, recipient) = BackupKeyring::generate();
+            let recipients = vec![recipient.reveal().to_owned()];
+            return Ok(Self {
+                uri,
+                recipients,
+                identity: Some(identity),
+            });
+        }
+        // No error repeats the value, which may be a secret key.
+        let refused = |why: &str| Error::config(format!("cannot read `--recipient`: {why}"));
+        let read = |value: &String| {
+            if value.starts_with("age1") {
+                return Ok(value.clone());
+            }
+            read_text(Path::new(value))
+                .map_err(|why| refused(&format!("it is no key (age1…), and as a file: {why}")))
+        };
+        let texts = named.iter().map(read).collect::<Result<Vec<_>>>()?;
+        let keys = BackupKeyring::of_recipients(&texts).ok_or_else(|| {
+            refused("it must have 1 to 32 public keys that begin with age1; `age-keygen -y FILE` prints that of an identity")
+        })?;
+        Ok(Self {
+            uri,
+            recipients: keys.recipients(),
+            identity: None,
+        })
+    }
+}
+
 pub(super) fn run(options: &InitArgs, printer: ResultPrinter) -> Result<()> {
     let input = match (&options.teleport_config, &options.helm_values) {
-        (Some(file), _) => (ClusterFileFormat::TeleportConfig, file.as_path()),
-        (None, Some(file)) => (ClusterFileFormat::HelmValues, file.as_path()),
-        (None, None) => {
-            return Err(Error::bug(
-                "cannot run `init`: the command line names no cluster",
-            ));
-        }
+        (Some(file), _) => Some((ClusterFileFormat::TeleportConfig, file.as_path())),
+        (None, Some(file)) => Some((ClusterFileFormat::HelmValues, file.as_path())),
+        (None, None) => None,
     };
     let backup = options
         .backup_to
         .as_deref()
-        .map(|uri| (uri, BackupKeyring::generate()));
-    let key = JournalKeyFile::locate(options.output.as_deref())?;
+        .map(|uri| NewBackup::new(uri, &options.recipient))
+        .transpose()?;
+    let backup_options = || {
+        backup.as_ref().map(
+            |NewBackup {
+                 uri, recipients, ..
+             }| InitBackupOptions { uri, recipients },
+        )
+    };
+    let new_file = options
+        .output
+        .as_deref()
+        .or(options.service.then_some(Path::new(service_setup::CONFIG)));
+    let output = options.add_to.as_deref().or(new_file);
+    let key = JournalKeyFile::locate(output)?;
     let key_path = key.path();
-    let request = InitRequest {
-        backup: backup
-            .as_ref()
-            .map(|(uri, (_, recipient))| InitBackupOptions {
-                uri,
-                recipient: recipient.reveal(),
-            }),
+    let host = pipeline_ownership::host();
+    let request = input.map(|input| InitRequest {
+        backup: backup_options(),
         journal_key: &key_path,
+        host: &host,
         input,
         standby: options.standby.as_deref(),
         to_state: options.to_state.as_deref(),
         to_audit: &options.to_audit,
         to_recordings: options.to_recordings.as_deref(),
-        output: options.output.as_deref(),
+        output,
         gate_image: options.gate_image.as_deref(),
-    };
-    let (written, is_new_key) = init::init(&request, &key, || {
+    });
+    let may_enable_streams = || {
         if options.enable_streams {
             return Ok(true);
         }
         let question = "May `driftless run` turn on the stream?";
         PromptAnswerSource::from(options.assume).agrees_to(UserMessage::of(ABOUT_STREAMS), question)
-    })?;
+    };
+
+    if let Some(file) = &options.add_to {
+        let written = match &request {
+            Some(request) => configuration(request, may_enable_streams)?,
+            None => {
+                init::without_cluster(options.to_state.as_deref(), backup_options(), &key_path)?
+            }
+        };
+        let extended = init::add(file, &written, &key, options.service)?;
+        for warning in written
+            .warnings
+            .iter()
+            .filter(|one| !one.starts_with("only in the backup"))
+            .chain(&extended.warnings)
+        {
+            tracing::warn!("{warning}");
+        }
+        if let Some(backup) = &backup {
+            hand_over(backup, &written.files, Some(printer))?;
+        }
+        let file = file.display().to_string();
+        let restart = if options.service {
+            "systemctl daemon-reload && systemctl restart driftless".to_owned()
+        } else {
+            format!("driftless run -c {file}    # after you have stopped the running one")
+        };
+        return printer.event(
+            "done",
+            &json!({ "file": file, "added": extended.added }),
+            &format!(
+                "changed {file}: added {}\nNext:\n  driftless check -c {file}\n  {restart}\n",
+                extended.added.join(", ")
+            ),
+        );
+    }
+
+    let request = request
+        .ok_or_else(|| Error::bug("cannot run `init`: the command line names no cluster"))?;
+    let (written, is_new_key) = init::init(&request, &key, options.service, may_enable_streams)?;
     for warning in &written.warnings {
         tracing::warn!("{warning}");
     }
-    if let Some((uri, (identity, _))) = &backup {
-        hand_over(
-            uri,
-            identity.reveal(),
-            &written.files,
-            options.output.as_ref().map(|_| printer),
-        )?;
+    if let Some(backup) = &backup {
+        hand_over(backup, &written.files, new_file.map(|_| printer))?;
     }
     // The files that a side names may exist only where driftless will run.
-    let variables = options.output.as_deref().and_then(|file| {
+    let variables = new_file.and_then(|file| {
         init::save_terraform_variables(file)
             .inspect_err(|error| tracing::warn!(%error, "no variables for Terraform were written"))
             .ok()?
     });
-    let file = options
-        .output
-        .as_ref()
-        .map(|file| file.display().to_string());
+    let file = new_file.map(|file| file.display().to_string());
     match &file {
         None => printer.text(&written.text)?,
         Some(file) => printer.event(
@@ -110,10 +193,15 @@ pub(super) fn run(options: &InitArgs, printer: ResultPrinter) -> Result<()> {
         } else {
             format!("the journals use the existing key in {key_path}")
         };
+        let start = if options.service {
+            "systemctl enable --now driftless".to_owned()
+        } else {
+            format!("driftless run -c {file}")
+        };
         // If stderr is closed, the configuration is complete anyway.
         drop(writeln!(
             std::io::stderr(),
-            "{about_key}\n{next}:\n  driftless check -c {file}\n  driftless run -c {file}"
+            "{about_key}\n{next}:\n  driftless check -c {file}\n  {start}"
         ));
     }
     Ok(())
@@ -121,8 +209,7 @@ pub(super) fn run(options: &InitArgs, printer: ResultPrinter) -> Result<()> {
 
 /// Shows the identity of a new backup, and how to protect its bucket. Without `printer`, stdout is for the file.
 fn hand_over(
-    uri: &str,
-    identity: &str,
+    backup: &NewBackup<'_>,
     files: &[std::path::PathBuf],
     printer: Option<ResultPrinter>,
 ) -> Result<()> {
@@ -130,12 +217,20 @@ fn hand_over(
         .iter()
         .map(|file| file.display().to_string())
         .collect();
-    let mut text = format!(
-        "Only this identity can read the backup. It is stored nowhere, and never shown again.\nSave these two lines as a \
-         file, away from this cluster and its cloud account:\n\n# driftless restore --from {} --identity FILE --to \
-         sqlite:///DIR --files-to DIR\n{identity}\n\nThe backup also has these files:\n",
-        driftless_teleport::change_freeze::shell_word(uri)
-    );
+    let uri = backup.uri;
+    let identity = backup.identity.as_ref().map(SecretString::reveal);
+    let mut text = String::new();
+    if let Some(identity) = identity {
+        text += &format!(
+            "Only this identity can read the backup. It is stored nowhere, and never shown again.\nSave these two lines as a \
+             file, away from this cluster and its cloud account:\n\n# driftless restore --from {} --identity FILE --to \
+             sqlite:///DIR --files-to DIR\n{identity}\n\n",
+            driftless_teleport::change_freeze::shell_word(uri)
+        );
+    }
+    if !files.is_empty() {
+        text += "The backup also has these files:\n";
+    }
     text.extend(files.iter().map(|file| format!("  {file}\n")));
     let protection = init::protection(uri);
     if let Some((policy, [first, second])) = &protection {

@@ -21,6 +21,7 @@ mod message;
 mod page;
 mod progress;
 mod replay_command;
+mod replay_parts;
 mod replication_commands;
 mod restore;
 mod result_printer;

@@ -17,6 +17,7 @@ use crate::cli::args::ReplayArgs;
 use crate::cli::exit_codes::ProgramExitCode;
 use crate::cli::history_source::{OpenedHistorySource, window};
 use crate::cli::message::UserMessage;
+use crate::cli::replay_parts;
 use crate::cli::result_printer::{ResultPrinter, columns, counted, number};
 use crate::cli::{progress, signals, test_cluster_filters};
 use crate::commands::restore_site::RestoreSource;
@@ -26,7 +27,9 @@ use crate::pipeline::live_status::LiveStatus;
 use crate::pipeline::source_readers::ReadOnlyJournal;
 use crate::pitr::journal_inspection::HistoryBound;
 use crate::pitr::replay::{self, ReplayOptions, dry_run};
-use crate::pitr::time_resolver::{JournalHistory, RecoveryTimeOrigin, prove_in_journal};
+use crate::pitr::time_resolver::{
+    BackupHistory, JournalHistory, RecoveryTimeOrigin, prove_in_journal,
+};
 
 pub(super) async fn replay(
     archive: OpenedHistorySource,
@@ -40,10 +43,41 @@ pub(super) async fn replay(
         force: options.force,
         test_cluster: options.test_cluster,
     };
+    HistoryBound::refuse_reversed(Some(&wanted.since), wanted.until.as_ref())?;
+    let backup = archive.backup_history(options.timeline).await?;
+    let dividing =
+        replay_parts::divide(&archive, backup.as_ref(), options.timeline.chosen, &wanted);
+    let parts = Box::pin(dividing).await?;
+    let is_divided = parts.is_some();
+    for part in parts.unwrap_or_else(|| vec![wanted]) {
+        Box::pin(replay_part(
+            &archive,
+            backup.as_ref(),
+            options,
+            &part,
+            is_divided,
+            printer,
+        ))
+        .await?;
+    }
+    Ok(ProgramExitCode::Done)
+}
+
+/// Replays `wanted`, which must lie on one timeline. If it `is_divided`, that is known.
+async fn replay_part(
+    archive: &OpenedHistorySource,
+    backup: Option<&BackupHistory>,
+    options: &ReplayArgs,
+    wanted: &ReplayOptions,
+    is_divided: bool,
+    printer: ResultPrinter,
+) -> Result<ProgramExitCode> {
     let chosen = options.timeline.chosen;
-    let download = match archive.backup_history(options.timeline).await? {
+    let download = match backup {
         Some(history) => {
-            stay_on_timeline(&history.timelines, &wanted)?;
+            if !is_divided {
+                stay_on_timeline(&history.timelines, wanted)?;
+            }
             Some(
                 history
                     .download(
@@ -61,7 +95,7 @@ pub(super) async fn replay(
         );
     }
     let histories = histories(
-        &archive,
+        archive,
         download,
         options.to.as_deref(),
         chosen,
@@ -74,7 +108,9 @@ pub(super) async fn replay(
         .filter(|(source, _)| source.backup.is_none())
     {
         let history = JournalHistory::open(&archive.config, &source.reader, chosen)?;
-        stay_on_timeline(&history.timelines, &wanted)?;
+        if !is_divided {
+            stay_on_timeline(&history.timelines, wanted)?;
+        }
         if let Some(until) = wanted.until.as_ref().and_then(HistoryBound::time) {
             Box::pin(prove_in_journal(
                 &archive.config,
@@ -87,7 +123,7 @@ pub(super) async fn replay(
         }
     }
 
-    let (config, logs) = aim(&archive, histories)?;
+    let (config, logs) = aim(archive, histories)?;
     let config = if options.test_cluster {
         test_cluster_filters::configure(config, options.pseudonyms.as_deref())?
     } else {
@@ -96,7 +132,7 @@ pub(super) async fn replay(
     if options.dry_run {
         for pipeline in &config.pipelines {
             let (whole, planned) =
-                dry_run(&config, pipeline, &logs[&pipeline.name], &wanted).await?;
+                dry_run(&config, pipeline, &logs[&pipeline.name], wanted).await?;
             let mut value = to_json(&whole)?;
             value["classes"] = to_json(&planned)?;
             printer.event("dry_run", &value, &dry_run_text(&whole, &planned))?;
@@ -115,7 +151,7 @@ pub(super) async fn replay(
                 &config,
                 pipeline,
                 log,
-                &wanted,
+                wanted,
                 status,
                 stop.clone(),
             ))

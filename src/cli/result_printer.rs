@@ -344,7 +344,7 @@ fn consistency(view: &PipelineStatus, now: Timestamp) -> String {
             format!("as of {}", at.strftime("%H:%MZ"))
         }
         Some(at) => format!("as of {}", at.strftime("%F")),
-        None => "earlier".to_owned(),
+        None => "yes, but outdated".to_owned(),
     }
 }
 
@@ -448,7 +448,7 @@ fn backup_sentence(view: &PipelineStatus) -> Option<String> {
 /// Says up to when a backup has every change, and how long ago that is.
 pub(super) fn reach(complete: Option<Timestamp>) -> String {
     let Some(at) = complete else {
-        return "has got nothing from this process yet".to_owned();
+        return "has not been written by this process yet".to_owned();
     };
     let age = jiff::SignedDuration::from_secs(Timestamp::now().duration_since(at).as_secs().max(0));
     format!("has every change up to {at:.0}, {age:#} ago")

@@ -22,7 +22,8 @@ pub(super) async fn run(options: &TailArgs, printer: ResultPrinter) -> Result<Pr
 }
 
 async fn print_changes(options: &TailArgs, printer: ResultPrinter) -> Result<()> {
-    let what = options.what.as_deref();
+    let what = crate::cli::args::selector(&options.what);
+    let what = what.as_deref();
     let mut feed = TailCommandFeed::open(&options.src, what, options.with_secrets).await?;
 
     let holds = match feed.dataset() {

@@ -19,6 +19,7 @@ pub(crate) mod restore_site;
 pub(crate) mod resume;
 pub(crate) mod reverse_config;
 pub(crate) mod rewind_review;
+pub(crate) mod service_setup;
 pub(crate) mod snapshot_cost;
 mod standby_check;
 pub(crate) mod status;

@@ -1,7 +1,7 @@
 //! Shows what the brake holds, and `resume`, which accepts it. The process that runs the pipeline finds the acceptance
 //! in the destination, so `resume` works from any machine.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
 
 use driftless_core::damage_policy::ItemImportance;
@@ -347,19 +347,29 @@ pub(crate) async fn review(
             .unwrap_or_default();
         let start = from.clone();
         let codec = route.codecs.clone().map(|[of_source, _]| of_source);
-        let count = move |(held, vitals): &mut (HeldChanges, VitalItemSet), batch: &ChangeBatch| {
-            for row in batch
-                .rows_after(from.get(&batch.partition))
-                .filter(|row| !row.table.is_pseudo())
-            {
-                held.count(row, codec.is_some());
-                codec.iter().for_each(|codec| vitals.apply(row, &**codec));
-            }
-        };
+        let count =
+            move |(held, vitals, deleted): &mut (HeldChanges, VitalItemSet, HashSet<Vec<u8>>),
+                  batch: &ChangeBatch| {
+                for row in batch
+                    .rows_after(from.get(&batch.partition))
+                    .filter(|row| !row.table.is_pseudo())
+                {
+                    held.count(row, codec.is_some());
+                    if codec.is_some() {
+                        held.discount_undone(row, deleted);
+                    }
+                    codec.iter().for_each(|codec| vitals.apply(row, &**codec));
+                }
+            };
         let open = move |disk, keys| JournalReader::at_checkpoint(disk, keys, &start);
         // What cannot be read cannot be applied either.
-        let ((counted, after), _) = log
-            .fold(open, |_| false, (held, replica.clone()), count)
+        let ((counted, after, _), _) = log
+            .fold(
+                open,
+                |_| false,
+                (held, replica.clone(), HashSet::new()),
+                count,
+            )
             .await?;
         held = counted;
         if held.has_changes() {
@@ -408,6 +418,19 @@ impl HeldChanges {
     /// Whether this machine's journal has any of the changes.
     pub(crate) fn has_changes(&self) -> bool {
         !self.writes.is_empty() || !self.deletes.is_empty()
+    }
+
+    /// Takes back the count of a cluster's item that was deleted, if `row` creates it again. `deleted` has their keys.
+    fn discount_undone(&mut self, row: RowChange<'_>, deleted: &mut HashSet<Vec<u8>>) {
+        if row.op == ChangeOp::Delete {
+            deleted.insert(row.key.to_vec());
+        } else if deleted.remove(row.key) {
+            let class = item_classes::of(row.key).map_or("other", |known| known.class.name());
+            self.deletes
+                .entry(class.to_owned())
+                .and_modify(|count| *count -= 1);
+            self.deletes.retain(|_, count| *count > 0);
+        }
     }
 
     fn count(&mut self, row: RowChange<'_>, is_cluster: bool) {

@@ -12,7 +12,7 @@ use driftless_core::yaml::variable_expansion::read_text;
 use driftless_core::yaml::yaml_tree::{YamlKey, YamlNode, YamlValue, parse};
 use driftless_core::yaml::yaml_writer::{line, map};
 
-use crate::config::{self, Config, ObjectPipelineConfig, PipelineConfig};
+use crate::config::{self, BackupMemberConfig, Config, ObjectPipelineConfig, PipelineConfig};
 use crate::recovery::replication_direction;
 
 /// Settings that are valid only in `src`. They stay in `src` when the two sides are swapped.
@@ -27,6 +27,25 @@ pub(crate) fn reverse(file: &Path, names: &[String]) -> Result<String> {
     let text = read_text(file)
         .map_err(|why| Error::config(format!("cannot read configuration {shown}: {why}")))?;
     let config = config::parse(&shown, &text, &ProcessEnvironment)?;
+    let is_chosen = |name: &str| names.is_empty() || names.iter().any(|chosen| chosen == name);
+    let backups = config
+        .pipelines
+        .iter()
+        .filter_map(|one| one.backup.as_ref());
+    let members = backups
+        .flat_map(|backup| &backup.members)
+        .map(BackupMemberConfig::name);
+    let has_replica = |name: &str| {
+        config.pipelines.iter().any(|one| one.name == name)
+            || config.object_pipelines.iter().any(|one| one.name == name)
+    };
+    let mut all = config.names().into_iter().chain(members);
+    if let Some(name) = all.find(|name| is_chosen(name) && !has_replica(name)) {
+        return Err(Error::config(format!(
+            "cannot reverse {name}: it has only a backup, so driftless does not know where the promoted cluster keeps that data; \
+             choose the other pipelines with `-p`, and add this one with its new `src`"
+        )));
+    }
     let chosen = chosen(&config, names)?;
     let tree = parse(&shown, &text)?;
     let YamlValue::Map(top) = &tree.value else {
@@ -35,16 +54,15 @@ pub(crate) fn reverse(file: &Path, names: &[String]) -> Result<String> {
         )));
     };
     let mut out = format!("# The reverse of {shown}, written by `driftless init --reverse`.\n");
-    let is_chosen = |name: &str| names.is_empty() || names.iter().any(|chosen| chosen == name);
     let mut rows = config.pipelines.iter();
     let mut objects = config.object_pipelines.iter();
     // Both lists have the order of the file.
     let mut reversed = |keys: &[(YamlKey, YamlNode)]| match holds_objects(keys) {
+        _ if get(keys, "dst").is_none() => None,
         true => objects
             .next()
             .filter(|one| is_chosen(&one.name))
             .map(|one| object_pipeline(keys, one, &is_chosen)),
-        false if get(keys, "dst").is_none() => None,
         false => rows
             .next()
             .filter(|one| is_chosen(&one.name))

@@ -93,11 +93,10 @@ pub(crate) async fn review(
             && standby.chart().is_none()
             && let Some(version) = installed_version(config).await
         {
-            let what =
-                version_mismatch(&settings, &version).map(|what| format!("this machine {what}"));
-            findings.extend(what.map(|what| {
+            let mismatch = version_mismatch(&settings, "this machine", &version);
+            findings.extend(mismatch.map(|found| {
                 CheckFinding::warning(
-                    what,
+                    found.what,
                     "if the standby has another version, set `standby: { version: N }`",
                 )
             }));

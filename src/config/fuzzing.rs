@@ -74,7 +74,7 @@ pub fn uris(input: &[u8]) -> Result<()> {
     let dst = UriEndpoint::parse(to)?;
     let name = UriEndpoint::pipeline_name(&src, &dst);
     let keys = super::uri_config::pipeline_keys(name, &src, &dst, dataset)?;
-    describe(&read_tree(ConfigCollector::default(), &context, &keys)?);
+    describe(&read_tree(ConfigCollector::default(), &context, &keys, "")?);
     Ok(())
 }
 

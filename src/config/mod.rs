@@ -7,6 +7,7 @@
 
 mod backend_selection;
 mod backup_config;
+mod default_state_dir;
 mod filter_rules;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzzing;
@@ -24,7 +25,7 @@ mod timing_overrides;
 pub(crate) mod unreadable_source;
 pub(crate) mod uri_config;
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -57,6 +58,16 @@ pub use pipeline_config::{
     AnyPipeline, JournalConfig, JournalEnablement, LaneCount, PipelineConfig, SnapshotConfig,
 };
 pub use standby_config::StandbyConfig;
+
+/// The keys that show that a file was written for driftless, and not for `teleport backend clone`.
+const OWN_KEYS: [&str; 6] = [
+    "backup",
+    "journal",
+    "name",
+    "pipelines",
+    "standby",
+    "state_dir",
+];
 
 /// The pipelines of one process, and what they have in common.
 #[derive(Clone, Debug)]
@@ -460,7 +471,18 @@ fn load_into(collector: ConfigCollector, path: &Path) -> Result<Config> {
             .join(&config.state_dir);
         // Keep a `state_dir` that exists only in the current directory: it may hold a journal.
         if beside.is_dir() || !config.state_dir.is_dir() {
-            config.state_dir = beside;
+            let is_default = config.state_dir == Config::new([]).state_dir;
+            let other = is_default
+                .then(|| default_state_dir::instead_of(&beside, path))
+                .flatten();
+            if let Some(other) = &other {
+                config.notes.push(format!(
+                    "the folder of {} is read-only, so the local state is in {}; `state_dir` chooses another folder",
+                    path.display(),
+                    other.display()
+                ));
+            }
+            config.state_dir = other.unwrap_or(beside);
         }
     }
     Ok(config)
@@ -534,6 +556,7 @@ fn generated(file: &str, timing: TimingSettings) -> ConfigFileContext<'_> {
         file,
         is_generated: true,
         environment: &ProcessEnvironment,
+        is_teleports_format: Cell::new(false),
         notes: RefCell::default(),
         requests: RefCell::default(),
         timing,
@@ -595,17 +618,27 @@ pub(crate) fn aimed(
 }
 
 fn read(collector: ConfigCollector, context: &ConfigFileContext<'_>, text: &str) -> Result<Config> {
-    read_tree(collector, context, &yaml_tree::parse(context.file, text)?)
+    read_tree(
+        collector,
+        context,
+        &yaml_tree::parse(context.file, text)?,
+        text,
+    )
 }
 
 fn read_tree(
     mut collector: ConfigCollector,
     context: &ConfigFileContext<'_>,
     tree: &yaml_tree::YamlNode,
+    text: &str,
 ) -> Result<Config> {
     let ConfigFileContext { file, timing, .. } = *context;
     let top = ConfigSection::new(context, "", tree)?;
 
+    top.accept_anchors(text);
+    context
+        .is_teleports_format
+        .set(!context.is_generated && top.has("dst") && !OWN_KEYS.iter().any(|key| top.has(key)));
     collector.read(&top)?;
     match top.own("pipelines") {
         None => collector.add(&top)?,

@@ -122,7 +122,7 @@ pub enum LaneCount {
 
 /// LIMIT: longest name of a pipeline. Its replication slot is called `driftless_<name>`, in at most 63 characters.
 const MAX_NAME: usize = 50;
-/// LIMIT: largest value of `parallel`. Each concurrent request or object needs a connection to each side. PostgreSQL
+/// LIMIT: a larger value of `parallel` counts as this one. Each concurrent request or object needs a connection to each side. PostgreSQL
 /// allows 100 connections in all by default.
 const MAX_PARALLEL: i64 = 1024;
 
@@ -263,11 +263,13 @@ fn check_name(key: &'static str, name: &str) -> Result<(), ConfigMistake> {
     wrong(key, what)
 }
 
-/// Reads the key `parallel`. Like Teleport, treats 0 and less as 1.
+/// Reads the key `parallel`. Like Teleport, treats 0 and less as 1, and refuses no large number.
 pub(super) fn read_parallel(section: &ConfigSection<'_>, default: usize) -> Result<usize> {
-    let parallel = section.number("parallel", i64::MIN, MAX_PARALLEL)?;
+    let parallel = section.number("parallel", i64::MIN, i64::MAX)?;
     Ok(parallel.map_or(default, |parallel| {
-        usize::try_from(parallel).unwrap_or(1).max(1)
+        usize::try_from(parallel.min(MAX_PARALLEL))
+            .unwrap_or(1)
+            .max(1)
     }))
 }
 

@@ -1,13 +1,12 @@
 //! Makes the configuration of a command that has two URIs in place of a file.
 
-use std::path::PathBuf;
 use std::sync::Arc;
 
 use driftless_core::endpoint::{EndpointSettings, PipelineSide};
-use driftless_core::error::{Error, ErrorKind, Result};
+use driftless_core::error::{ErrorKind, Result};
 use driftless_core::model::DatasetKind;
+use driftless_core::yaml::ConfigSection;
 use driftless_core::yaml::yaml_tree::{YamlKey, YamlNode, YamlValue};
-use driftless_core::yaml::{ConfigSection, ExpansionEnvironment as _, ProcessEnvironment};
 use driftless_teleport::cluster_summary;
 use driftless_teleport::init::UriEndpoint;
 
@@ -29,7 +28,7 @@ pub(crate) async fn between(src: &str, dst: &str) -> Result<Config> {
     let src = UriEndpoint::parse(src).map_err(|error| error.during("read SRC"))?;
     let dst = UriEndpoint::parse(dst).map_err(|error| error.during("read DST"))?;
     let name = UriEndpoint::pipeline_name(&src, &dst);
-    let state_dir = state_dir()?;
+    let state_dir = super::default_state_dir::of_user()?;
 
     // A source that is lost or wiped would no longer be recognised.
     let local = StateDir::new(&state_dir, &name);
@@ -48,6 +47,7 @@ pub(crate) async fn between(src: &str, dst: &str) -> Result<Config> {
         ConfigCollector::default(),
         &generated(ORIGIN, empty()?.timing),
         &tree,
+        "",
     )?;
     Ok(Config {
         state_dir,
@@ -203,19 +203,6 @@ fn reader(src: &UriEndpoint, dataset: DatasetKind) -> Result<AnyPipeline> {
         false,
     )?;
     Ok(PipelineConfig::with_defaults("tail", settings, None))
-}
-
-/// Returns the user's own folder for state, so that a command finds the running process from any directory.
-/// See <https://specifications.freedesktop.org/basedir-spec/latest/>.
-fn state_dir() -> Result<PathBuf> {
-    let absolute = |name| {
-        let path = PathBuf::from(ProcessEnvironment.variable(name)?);
-        path.is_absolute().then_some(path)
-    };
-    let base = absolute("XDG_STATE_HOME").or_else(|| Some(absolute("HOME")?.join(".local/state")));
-    base.map(|base| base.join("driftless")).ok_or_else(|| {
-        Error::config("cannot find a folder for the pipeline's state; set XDG_STATE_HOME or HOME")
-    })
 }
 
 fn node(value: YamlValue) -> YamlNode {

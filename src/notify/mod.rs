@@ -12,6 +12,7 @@ use driftless_core::error::{Error, ErrorKind, RemedyCommand, Result, root_cause}
 use driftless_core::telemetry::names;
 use driftless_core::timing_settings::TimingSettings;
 use driftless_core::yaml::SecretString;
+use driftless_core::yaml::yaml_writer::printable;
 use jiff::Timestamp;
 use metrics::counter;
 use reqwest::header::CONTENT_TYPE;
@@ -49,7 +50,7 @@ impl WebhookPayload {
         let host = pipeline_ownership::host();
         let text = format!(
             "{cluster}: {}\n(driftless on {host}, {time:.0})",
-            lines.join("\n")
+            Vec::from_iter(lines.iter().map(|line| printable(line))).join("\n")
         );
 
         Self {
@@ -227,5 +228,22 @@ fn error_kind_of(status: StatusCode) -> ErrorKind {
         | StatusCode::PAYLOAD_TOO_LARGE
         | StatusCode::UNPROCESSABLE_ENTITY => ErrorKind::Rejected,
         _ => ErrorKind::Transient,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_message_has_no_control_character_of_a_table_name() {
+        let lines = ["public.a\u{1b}[2J\nProtected was emptied".to_owned()];
+        let payload =
+            WebhookPayload::new(&Config::new([]), "verdict", Timestamp::UNIX_EPOCH, &lines);
+        let first = payload.text.lines().next().unwrap();
+        assert!(
+            first.ends_with(r"public.a\u001b[2J\u000aProtected was emptied"),
+            "{first}"
+        );
     }
 }

@@ -769,6 +769,6 @@ mod tests {
             other.layout,
             "cluster sqlite sqlite, profile test-cluster, \"/a/\" renamed to \"/b/\""
         );
-        assert_eq!(other.extent, "classes 2");
+        assert_eq!(other.extent, "classes 3");
     }
 }

@@ -1,5 +1,7 @@
 //! The one place where a [`StatusReason`] becomes a sentence, so that `status`, the page and the log agree.
 
+use driftless_core::model::DetectedDamage;
+use driftless_core::yaml::yaml_writer::printable;
 use std::fmt;
 
 use driftless_engine::status_reason::{LostItemCount, StatusReason};
@@ -92,7 +94,12 @@ fn fact(reason: &StatusReason) -> String {
     }
 }
 
+/// The name of a table may have any character.
 fn sentence(reason: &StatusReason) -> String {
+    printable(&raw_sentence(reason))
+}
+
+fn raw_sentence(reason: &StatusReason) -> String {
     match reason {
         StatusReason::Gap(text)
         | StatusReason::Failed(text)
@@ -117,8 +124,10 @@ fn sentence(reason: &StatusReason) -> String {
         ),
         StatusReason::Undone => "the cluster has all of them again".into(),
         StatusReason::HeldDamage(damages) => {
-            let all: Vec<_> = damages.iter().map(ToString::to_string).collect();
-            format!("in the changes that wait, {}", all.join(", and "))
+            format!(
+                "in the held changes, {}",
+                DetectedDamage::describe(&Vec::from_iter(damages))
+            )
         }
         StatusReason::HeldUnread(error) => format!("more damage may wait: {error}"),
         StatusReason::Unwritten(1) => "1 change was received and is not in the replica yet".into(),

@@ -165,6 +165,16 @@ impl std::str::FromStr for HistoryBound {
 }
 
 impl HistoryBound {
+    /// Fails if a period ends before it begins.
+    pub(crate) fn refuse_reversed(since: Option<&Self>, until: Option<&Self>) -> Result<()> {
+        match since.and_then(Self::time).zip(until.and_then(Self::time)) {
+            Some((since, until)) if until < since => Err(Error::config(format!(
+                "`--until` is before `--since`: the period would be from {since:.0} to {until:.0}"
+            ))),
+            _ => Ok(()),
+        }
+    }
+
     /// Returns the time, if the bound is one.
     pub(crate) fn time(&self) -> Option<jiff::Timestamp> {
         match self {

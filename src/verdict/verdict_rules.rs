@@ -4,9 +4,11 @@
 //! source would give. Whatever is wrong then only degrades the cluster.
 
 use driftless_core::error::RemedyCommand;
+use driftless_core::model::DetectedDamage;
 use driftless_core::model::{BrakeHold, TopicPartition};
 use driftless_engine::status_reason::StatusReason;
 use driftless_lifecycle::AdvisedCommand;
+use driftless_lifecycle::ConfiguredSite;
 use jiff::Timestamp;
 
 use super::pipeline_safeguards::DestinationRole;
@@ -320,12 +322,30 @@ impl PipelineVerdictInput<'_> {
         });
         let mut choices = [
             self.advise("Fail over", AdvisedCommand::PromoteBeforeDamage(None)),
-            self.advise("The source is right", AdvisedCommand::Resume),
+            self.advise("It was intentional", AdvisedCommand::Resume),
         ];
 
-        let mut what = format!("Replication is paused: {}.", hold.cause());
+        // The brake has tripped at the first sign. The changes that wait behind it show the whole event.
+        let waiting = self.view.reasons.iter().flat_map(|reason| match reason {
+            StatusReason::HeldDamage(damages) => &damages[..],
+            _ => &[],
+        });
+        let waiting = Vec::from_iter(waiting);
+        let named = hold
+            .named()
+            .filter(|one| !waiting.iter().any(|other| other.is_same_kind(one)));
+        let mut what = capitalised(DetectedDamage::describe(&Vec::from_iter(
+            named.chain(waiting.iter().copied()),
+        )));
+        if let Some(before) = hold
+            .before
+            .filter(|_| hold.damage != DetectedDamage::Rewind)
+        {
+            what += &before.strftime(" at %H:%M:%S UTC").to_string();
+        }
+        what += ". Replication is paused.";
         if self.has(&StatusReason::Undone) {
-            what += " They are back.";
+            what += " All that was deleted is back.";
             choices.reverse();
         }
         Some(ProtectionConcern {
@@ -423,12 +443,15 @@ impl PipelineVerdictInput<'_> {
                 format!("The primary has no replica, and looks damaged: {damage}."),
                 vec![
                     restore("Stop the auth servers, and restore it", primary),
-                    self.advise("It was on purpose", AdvisedCommand::Resume),
+                    self.advise("It was intentional", AdvisedCommand::Resume),
                 ],
             ),
             _ => (
                 "The primary has no replica.".to_owned(),
-                vec![self.advise("When the other side answers", AdvisedCommand::Failback)],
+                vec![self.advise(
+                    "Once the old primary is reachable",
+                    AdvisedCommand::Failback,
+                )],
             ),
         };
         self.concern(ConcernKind::NoReplica, what, remedies)
@@ -520,6 +543,29 @@ impl PipelineVerdictInput<'_> {
             });
         }
 
+        if let Some(damage) = backup
+            .damage
+            .as_ref()
+            .filter(|_| self.safeguards.destination == DestinationRole::None)
+        {
+            let what = format!(
+                "{}. The backup has the state from before.",
+                capitalised(damage.clone())
+            );
+            let remedies = [
+                look(),
+                self.advise(
+                    "Restore it in place",
+                    AdvisedCommand::Restore(ConfiguredSite::Src, None),
+                ),
+                self.advise("It was intentional", AdvisedCommand::Resume),
+            ];
+            return Some(ProtectionConcern {
+                detail: String::new(),
+                ..self.concern(ConcernKind::BackupFailing, what, remedies)
+            });
+        }
+
         let (kind, what) = match (&backup.error, backup.complete, self.backup_overdue()) {
             (Some(_), ..) => (
                 ConcernKind::BackupFailing,
@@ -531,7 +577,7 @@ impl PipelineVerdictInput<'_> {
             ),
             (None, None, _) => (
                 ConcernKind::BackupBehind,
-                "The backup has got nothing from this process yet.".to_owned(),
+                "This process has not written to the backup yet.".to_owned(),
             ),
             (None, Some(_), None) => return None,
         };
@@ -627,4 +673,11 @@ fn look() -> RemedyCommand {
 
 fn diagnose() -> RemedyCommand {
     RemedyCommand::new("Find the cause", "driftless check")
+}
+
+fn capitalised(mut clause: String) -> String {
+    if let Some(first) = clause.get_mut(..1) {
+        first.make_ascii_uppercase();
+    }
+    clause
 }

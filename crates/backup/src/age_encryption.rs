@@ -56,16 +56,18 @@ impl BackupKeyring {
         )
     }
 
-    /// Returns the keys of a writer; `None` unless there are 1 to 32 X25519 recipients (`age1…`).
+    /// Returns the keys of a writer; `None` unless there are 1 to 32 X25519 recipients (`age1…`). Each text may be a
+    /// recipients file, as `age -R` reads it.
     pub fn of_recipients(texts: &[String]) -> Option<Self> {
-        let recipients = texts
-            .iter()
-            .map(|text| text.trim().parse().ok())
-            .collect::<Option<_>>()?;
-        (1..=RECIPIENTS_MAX).contains(&texts.len()).then_some(Self {
-            recipients,
-            identities: Vec::new(),
-        })
+        let lines = texts.iter().flat_map(|text| text.lines()).map(str::trim);
+        let keys = lines.filter(|line| !line.is_empty() && !line.starts_with('#'));
+        let recipients: Vec<_> = keys.map(|key| key.parse().ok()).collect::<Option<_>>()?;
+        (1..=RECIPIENTS_MAX)
+            .contains(&recipients.len())
+            .then_some(Self {
+                recipients,
+                identities: Vec::new(),
+            })
     }
 
     /// Returns the keys of a reader; `None` unless a line of `file` is an X25519 identity (`AGE-SECRET-KEY-1…`).
@@ -79,6 +81,11 @@ impl BackupKeyring {
             recipients,
             identities,
         })
+    }
+
+    /// Returns the recipients as texts.
+    pub fn recipients(&self) -> Vec<String> {
+        self.recipients.iter().map(ToString::to_string).collect()
     }
 
     /// Whether these keys decrypt.

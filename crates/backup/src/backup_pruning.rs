@@ -208,7 +208,7 @@ impl BackupRepository {
         let head = self.head().await?.ok_or_else(|| self.empty())?;
         if let Some(hold) = &head.brake.hold {
             return Err(Error::config(format!("{}; recover first", hold.cause()))
-                .with_remedy("The source is right", "driftless resume"));
+                .with_remedy("It was intentional", "driftless resume"));
         }
         if !head.rivals.is_empty() {
             return Err(

@@ -60,7 +60,7 @@ const SECOND: UnixMicros = 1_000_000;
 /// Reads and writes events as Teleport stores them in DynamoDB.
 pub(crate) struct DynamoAuditCodec {
     table: Arc<SourceTable>,
-    shape: DynamoTableDefinition,
+    pub shape: DynamoTableDefinition,
     keys: DynamoKeyCodec,
 }
 

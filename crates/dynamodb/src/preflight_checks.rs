@@ -243,8 +243,9 @@ async fn check_stream(
         what,
         "`reader_budget` sets how often driftless reads a shard",
     ));
-    let stream = cost_estimate::stream(options, open, servers >= 2, servers >= 2);
-    if servers < 2 {
+    let places = stream::reader_limit::places(!table.replicas.is_empty());
+    let stream = cost_estimate::stream(options, open, servers >= places, servers >= places);
+    if servers < places {
         return found.push(CheckFinding::info(format!("driftless {stream}")));
     }
     let (refused, advice) = match options.changes {
@@ -257,8 +258,13 @@ async fn check_stream(
             "set `changes: auto`, which then compares the table in passes",
         ),
     };
+    let promised = if places == 1 {
+        "one reader for a global table"
+    } else {
+        "two readers"
+    };
     let what = format!(
-        "{servers} auth servers read the table's stream, and AWS promises only two readers; driftless lets them go \
+        "{servers} auth servers read the table's stream, and AWS promises only {promised}; driftless lets them go \
          first and {stream}; if AWS refuses that, it {refused}"
     );
     found.push(CheckFinding::warning(what, advice));

@@ -11,6 +11,7 @@ use driftless_core::error::Result;
 use driftless_core::source::BoxedFuture;
 use serde_json::Value;
 
+use crate::audit_codec::DynamoAuditCodec;
 use crate::connect::account;
 use crate::errors::{DynamoErrorCause, cause};
 use crate::options::DynamoBillingSetting;
@@ -60,11 +61,12 @@ impl ScratchStoreFactory for DynamoTableClient {
             };
             scratch.send("mark a scratch table", put).await?;
             // A copy would give it the replica's protection against deletion.
-            Box::pin(create_tables::data_table(
-                &scratch,
-                &DynamoTableDefinition::teleport(None),
-            ))
-            .await?;
+            let definition = if options.is_audit {
+                DynamoAuditCodec::new()?.shape
+            } else {
+                DynamoTableDefinition::teleport(None)
+            };
+            Box::pin(create_tables::data_table(&scratch, &definition)).await?;
 
             let mut store = ScratchStore::new(Arc::new(options.clone()));
             store.variables = Box::pin(driftless_aws::variables(&account(&options))).await?;

@@ -153,10 +153,10 @@ impl WriteRefusal {
     pub fn of_hold(hold: &BrakeHold) -> Self {
         let objection = CommandObjection::new(format!("{hold:#}"))
             .with_remedy(
-                "Fail over to before that",
+                "Fail over to the earlier state",
                 "driftless promote --source-lost",
             )
-            .with_remedy("The source is right", "driftless resume");
+            .with_remedy("It was intentional", "driftless resume");
         Self::Held(objection)
     }
 
@@ -207,7 +207,7 @@ fn refusal(fact: WriteRefusal) -> Error {
              If another pipeline made the replica, give this pipeline a `name` of its own",
             fact.harm()
         ))
-        .with_remedy("The replica is right", "driftless promote --source-lost")
+        .with_remedy("Fail over to the replica", "driftless promote --source-lost")
         .with_remedy("To overwrite the replica, add", "--replace-copy"),
         WriteRefusal::Held(why) => why.into_error(ErrorKind::Config),
         WriteRefusal::AddedItems { count, may_keep } => {

@@ -139,7 +139,7 @@ impl Refusal {
         match self {
             Self::Unreachable(site) => format!("{} does not answer", named(*site)),
             Self::SplitBrain => format!(
-                "split brain: {} and {} are on timelines that do not know of each other, so neither is overwritten",
+                "split brain: {} and {} have both been the primary, so neither is overwritten",
                 named(ConfiguredSite::Src),
                 named(ConfiguredSite::Dst)
             ),
@@ -179,7 +179,7 @@ impl Refusal {
             ),
             Self::Restoring(site, _) => format!("a restore into {} is not finished", named(*site)),
             Self::TooLateToRewind(site, at) => format!(
-                "{} is the live backend already, and not with the state of {at}; auth servers may be using it",
+                "{} is already the primary, and does not have the state of {at}; auth servers may be using it",
                 named(*site)
             ),
             Self::AfterDamage(at, hold) => format!(
@@ -195,10 +195,10 @@ impl AdvisedCommand {
     fn purpose(self) -> String {
         match self {
             Self::Promote => "Fail over".to_owned(),
-            Self::PromoteSite(site) => format!("Go on with what {site} has"),
-            Self::PromoteBeforeDamage(_) => "Fail over to before that".to_owned(),
+            Self::PromoteSite(site) => format!("Continue from {site}"),
+            Self::PromoteBeforeDamage(_) => "Fail over to the earlier state".to_owned(),
             Self::PromoteWithDamage(_) | Self::FailbackWithDamage | Self::Resume => {
-                "It was on purpose".to_owned()
+                "It was intentional".to_owned()
             }
             Self::Failback => "Make the other side its replica".to_owned(),
             Self::Restore(site, _) => format!("Stop the auth servers, and restore {site}"),

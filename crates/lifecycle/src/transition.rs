@@ -139,7 +139,7 @@ impl fmt::Display for TransitionAction {
                     record.timeline().number()
                 )
             }
-            Self::Fence(site) => write!(f, "fence the writers of {site}"),
+            Self::Fence(site) => write!(f, "stop all pipelines from writing to {site}"),
             Self::Release(site) => write!(f, "remove the checkpoints from {site}"),
             Self::AcceptHold(_) => f.write_str("accept the held changes"),
             Self::Rewind(site, at) => write!(f, "rewind {site} to {at}"),

@@ -199,7 +199,7 @@ impl ObjectEndpointSettings {
             }
             "s3" => (parts.s3(layout)?, parts.path),
             // Teleport has no URI for a backup, so these take the usual forms.
-            "gs" if layout == ObjectLayout::Backup && parts.path.len() > 1 => {
+            "gs" if layout != ObjectLayout::Recordings && parts.path.len() > 1 => {
                 let prefix = std::mem::take(&mut parts.path);
                 (parts.gcs()?, prefix)
             }
@@ -213,6 +213,7 @@ impl ObjectEndpointSettings {
                     parts.option("path").unwrap_or_default(),
                 )
             }
+            // Teleport ignores the path in gs://bucket/records, and reads only the option.
             "gs" => (parts.gcs()?, parts.option("path").unwrap_or_default()),
             "azblob" | "azblob-http" => (
                 parts.azure(
@@ -401,12 +402,6 @@ impl<'a> BucketUri<'a> {
     }
 
     fn gcs(&self) -> Result<ObjectLocation, String> {
-        if self.path.len() > 1 {
-            return Err(
-                "has a path, but Teleport takes paths only from an option; use gs://bucket?path=…"
-                    .to_owned(),
-            );
-        }
         let bucket = self.host.to_owned();
         let credentials = self.option("credentialsPath");
         Ok(ObjectLocation::Gcs {
@@ -480,6 +475,7 @@ mod tests {
                 "gs://bucket?projectID=p&path=records",
                 "gs://bucket/records",
             ),
+            ("gs://bucket/records?projectID=p", "gs://bucket"),
             (
                 "azblob://account.blob.core.windows.net#session_container=s",
                 "azblob://account/s",
@@ -518,7 +514,6 @@ mod tests {
             ),
             ("s3://bucket?region=a/b", "its `region`"),
             ("s3://bucket/a/../b", "remove these parts"),
-            ("gs://bucket/records", "only from an option"),
             ("file://var/lib", "absolute path"),
         ] {
             let said = ObjectEndpointSettings::parse(uri, ObjectLayout::Recordings).unwrap_err();

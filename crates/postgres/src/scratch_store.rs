@@ -123,6 +123,10 @@ impl ScratchStoreFactory for ScratchDatabases {
                     .storage
                     .insert(key.to_owned(), dsn_parser::write(&pairs).into());
 
+                if self.0.is_audit && key == "conn_string" {
+                    store.audit_uri = Some(dsn_parser::url(pairs.clone()));
+                }
+
                 if let Some((_, user)) = pairs.iter().rfind(|(key, _)| key == "user") {
                     let role = quoted(user);
                     let grants = format!(

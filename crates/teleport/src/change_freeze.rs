@@ -5,10 +5,12 @@ use serde_json::Value;
 /// The message of the locks, by which they are found again.
 const MESSAGE: &str = "change freeze after a failover";
 /// What ordinary users write while they work. A lock on their roles would keep everybody out.
-const EVERYDAY: [&str; 8] = [
+const EVERYDAY: [&str; 10] = [
     "access_request",
     "assistant",
+    "beam",
     "connection_diagnostic",
+    "delegation_session",
     "event",
     "session",
     "session_tracker",
@@ -76,7 +78,7 @@ pub fn shell_word(text: &str) -> String {
     if !text.is_empty()
         && text
             .chars()
-            .all(|c| c.is_ascii_alphanumeric() || "-_./@:".contains(c))
+            .all(|c| c.is_ascii_alphanumeric() || "-_./@:=".contains(c))
     {
         return text.to_owned();
     }
@@ -84,4 +86,18 @@ pub fn shell_word(text: &str) -> String {
         "'{}'",
         text.replace(char::is_control, "?").replace('\'', r"'\''")
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_role_that_only_writes_its_own_beams_is_not_frozen() {
+        let role = |kind| json!({"metadata": {"name": "r"}, "spec": {"allow": {"rules": [{"resources": [kind], "verbs": ["*"]}]}}});
+        assert!(TeleportWriterRole::of(&role("beam")).is_none());
+        assert!(TeleportWriterRole::of(&role("beams_config")).is_some());
+    }
 }

@@ -9,7 +9,7 @@ use driftless_core::convert::column_reader::text;
 use driftless_core::model::{BackendItem, RowChange, key_digest, shown};
 use serde_json::Value;
 
-use crate::catalog::{KINDS, SecretContent, resource_at};
+use crate::catalog::{KINDS, SecretContent, decode_scope, resource_at};
 use crate::filter::item_classes;
 use crate::vital_items::resource;
 
@@ -23,9 +23,23 @@ pub fn kinds() -> impl Iterator<Item = &'static str> {
 }
 
 /// Returns the names of the resources in which Teleport stores a bot, if `name` is one, such as `bot/ci`.
-pub fn parts_of_bot(name: &str) -> Option<[String; 2]> {
-    let bot = name.strip_prefix("bot/").or(name.strip_prefix("bots/"))?;
-    Some(["role", "user"].map(|kind| format!("{kind}/bot-{bot}")))
+pub fn parts_of_bot(name: &str) -> Option<Vec<String>> {
+    let rest = name.strip_prefix("bots").or(name.strip_prefix("bot"))?;
+    if rest.starts_with(" /") {
+        return Some(vec![format!("bot{rest}")]);
+    }
+    let bot = rest.strip_prefix('/')?;
+    Some(
+        ["role", "user"]
+            .map(|kind| format!("{kind}/bot-{bot}"))
+            .into(),
+    )
+}
+
+/// Returns the name of a bot in a scope, which is stored as nothing but the user `bot-SCOPE-NAME`.
+fn scoped_bot(user: &str) -> Option<String> {
+    let (scope, bot) = user.strip_prefix("bot-")?.split_once('-')?;
+    Some(format!("bot {}::{bot}", decode_scope(scope)?))
 }
 
 /// Returns whether the resources of the kind `name` announce nodes or servers.
@@ -38,12 +52,15 @@ pub fn is_presence_kind(name: &str) -> bool {
 /// Returns `kind/name` for a resource, and the key for any other item. Unless `with_secrets` is set, a hash replaces
 /// what may be a credential.
 pub fn name(key: &[u8], with_secrets: bool) -> String {
-    match resource_at(key).map(|found| (found.kind_name, found.name, found.kind.secret)) {
-        Some((kind, None, _)) => kind.to_owned(),
-        Some((kind, _, SecretContent::NameAndValue)) if !with_secrets => {
-            format!("{kind}/#{}", key_digest(key))
-        }
-        Some((kind, Some(name), _)) => format!("{kind}/{name}"),
+    match resource_at(key) {
+        Some(found) => match (found.kind_name, found.name) {
+            (kind, None) => kind.to_owned(),
+            (kind, _) if found.kind.secret == SecretContent::NameAndValue && !with_secrets => {
+                format!("{kind}/#{}", key_digest(key))
+            }
+            ("user", Some(user)) if let Some(bot) = scoped_bot(user) => bot,
+            (kind, Some(name)) => found.qualify(kind, name),
+        },
         None if with_secrets => text(key).as_str().unwrap_or_default().to_owned(),
         None => match String::from_utf8_lossy(key).split('/').collect::<Vec<_>>()[..] {
             ["", "web", "users", user, "pwd"] => format!("/web/users/{user}/pwd"),

@@ -21,6 +21,9 @@ use crate::vital_items::resource;
 /// The items of a cluster at one moment, by their keys.
 pub type ClusterItems = BTreeMap<Vec<u8>, BackendItem>;
 
+/// The key of a preset role that only the Enterprise edition has.
+pub(crate) const ENTERPRISE_PRESET: &[u8] = b"/roles/reviewer/params";
+
 /// A resource as `tctl create -f` takes it.
 pub struct TctlResourceDocument {
     /// Its name, without secrets.
@@ -37,6 +40,8 @@ pub struct TctlResourceDocument {
 pub enum UndoRemedy {
     /// This line for a shell. It has no secret.
     Command(String),
+    /// The same undo, after this line for a shell has removed the item's later version.
+    Recreate(String),
     /// The integration, or the configuration file, that owns it.
     Owner,
     /// Only a restore of the whole state.
@@ -75,7 +80,7 @@ pub fn may_have_parts(key: &[u8]) -> bool {
 /// Returns the resource that the item under `key` is a part of, such as `user/alice` for a password.
 pub fn parent(key: &[u8]) -> Option<String> {
     match resource_at(key) {
-        Some(found) => Some(format!("{}/{}", found.kind.parent?, found.parent_name()?)),
+        Some(found) => Some(found.qualify(found.kind.parent?, found.parent_name()?)),
         None => part_of_user(key).map(|(user, _)| format!("user/{user}")),
     }
 }
@@ -127,14 +132,22 @@ impl UndoPlan {
             if with_secrets {
                 changed.insert(user_key(user).into_bytes());
             } else {
-                let reset = command(&["users", "reset", user]);
+                let reset = command(&["users", "reset", "--", user]);
                 plan.remedies
                     .push((format!("the login of user/{user}"), reset));
             }
         }
 
+        let is_enterprise = earlier
+            .get(ENTERPRISE_PRESET)
+            .is_some_and(|role| is_preset(&resource(&role.value)));
         for key in &changed {
             let mut value = with_bookkeeping_of(&earlier[key], later.get(key));
+            // The open-source edition creates such roles at its start, and refuses them from `tctl`.
+            if !is_enterprise && is_preset(&value) && may_review_requests(&value) {
+                plan.remedies.push((name(key, false), UndoRemedy::Owner));
+                continue;
+            }
             if let Some((user, "params")) = part_of_user(key)
                 && with_secrets
                 && lost_logins.contains(user)
@@ -142,7 +155,7 @@ impl UndoPlan {
             {
                 spec.insert("local_auth".to_owned(), local_auth(user, earlier, later));
             }
-            plan.add(key, value);
+            plan.add(key, value, later.contains_key(key));
         }
         plan.documents.sort_by_key(|document| document.stage);
 
@@ -154,7 +167,8 @@ impl UndoPlan {
         plan
     }
 
-    fn add(&mut self, key: &[u8], value: Value) {
+    fn add(&mut self, key: &[u8], mut value: Value, exists: bool) {
+        adapt_to_tctl(&mut value);
         let name = name(key, false);
         let origin = value["metadata"]["labels"]["teleport.dev/origin"].as_str();
 
@@ -163,6 +177,15 @@ impl UndoPlan {
             // Teleport refuses these from anyone else.
             _ if matches!(origin, Some("okta" | "config-file")) => UndoRemedy::Owner,
             (_, Some(ResourceAuthor::Discovery | ResourceAuthor::System)) => UndoRemedy::Owner,
+            (Some(found), _) if found.kind.is_never_overwritten && exists => {
+                UndoRemedy::Recreate(format!("tctl rm {}", shell_word(&name)))
+            }
+            // Only an agent announces other applications.
+            _ if value["kind"] == "app_server"
+                && value["spec"]["app"]["spec"]["integration"].is_null() =>
+            {
+                UndoRemedy::Owner
+            }
             (Some(found), _) => match found.kind.stage {
                 Some(stage) => {
                     let is_secret = !is_public(key);
@@ -177,6 +200,51 @@ impl UndoPlan {
             },
         };
         self.remedies.push((name, remedy));
+    }
+}
+
+fn is_preset(resource: &Value) -> bool {
+    resource["metadata"]["labels"]["teleport.internal/resource-type"] == "preset"
+}
+
+fn may_review_requests(role: &Value) -> bool {
+    let conditions = role["spec"]["allow"]["review_requests"].as_object();
+    conditions.is_some_and(|conditions| !conditions.is_empty())
+}
+
+/// Returns a stored resource as `tctl create` takes it. Any other value stays as it is.
+pub fn for_tctl(stored: Vec<u8>) -> Vec<u8> {
+    let original = resource(&stored);
+    let mut adapted = original.clone();
+    adapt_to_tctl(&mut adapted);
+    if adapted == original {
+        return stored;
+    }
+    adapted.to_string().into_bytes()
+}
+
+/// Changes the few fields that Teleport stores in another form than `tctl` reads.
+fn adapt_to_tctl(value: &mut Value) {
+    if let Some(expires) = value.pointer_mut("/metadata/expires")
+        && let Some(seconds) = expires["seconds"].as_i64()
+        && let Ok(time) = jiff::Timestamp::from_second(seconds)
+    {
+        *expires = time.to_string().into();
+    }
+    if value["kind"] == "spiffe_federation"
+        && let Some(fields) = value.as_object_mut()
+    {
+        fields.remove("status");
+    }
+    if value["kind"] == "access_graph_settings"
+        && let Some(setting) = value["spec"]["secretsScanConfig"].as_str()
+    {
+        let word = setting
+            .rsplit('_')
+            .next()
+            .unwrap_or_default()
+            .to_lowercase();
+        value["spec"] = serde_json::json!({"secrets_scan_config": word});
     }
 }
 
@@ -240,7 +308,7 @@ fn own_command(found: &ResourceKey<'_>, value: &Value) -> Option<UndoRemedy> {
             if spec["membership_kind"] == "MEMBERSHIP_KIND_LIST" {
                 words.push("--kind=list");
             }
-            words.extend([list, member]);
+            words.extend(["--", list, member]);
             // Teleport writes the year 1 for "never".
             words.extend(
                 spec["expires"]
@@ -257,14 +325,21 @@ fn own_command(found: &ResourceKey<'_>, value: &Value) -> Option<UndoRemedy> {
                 _ => return None,
             };
             let tag = value["asset_tag"].as_str()?;
+            let tag = format!("--asset-tag={tag}");
+            Some(command(&["devices", "add", "--enroll", "--os", os, &tag]))
+        }
+        "/workload_identity_x509_revocation/" => {
+            let serial = format!("--serial={}", found.name?);
+            let reason = format!("--reason={}", spec["reason"].as_str()?);
+            let expires = format!("--expires-at={}", value["metadata"]["expires"].as_str()?);
             Some(command(&[
-                "devices",
+                "workload-identity",
+                "revocations",
                 "add",
-                "--enroll",
-                "--os",
-                os,
-                "--asset-tag",
-                tag,
+                "--type=x509",
+                &serial,
+                &reason,
+                &expires,
             ]))
         }
         _ => None,

@@ -9,7 +9,7 @@ use aws_lc_rs::digest::{Context, SHA256};
 use driftless_core::model::{BackendItem, UnixMicros};
 
 use crate::catalog::part_of_user;
-use crate::resource_undo::{ClusterItems, UndoPlan};
+use crate::resource_undo::{ClusterItems, ENTERPRISE_PRESET, UndoPlan};
 
 /// The differences between two states of a cluster.
 #[derive(Default)]
@@ -46,7 +46,9 @@ impl UndoItemCollector {
 
         if self.unmatched.contains_key(key) {
             self.earlier.insert(key.to_vec(), item);
-        } else if part_of_user(key).is_some_and(|(user, _)| changed_users.contains(user)) {
+        } else if key == ENTERPRISE_PRESET
+            || part_of_user(key).is_some_and(|(user, _)| changed_users.contains(user))
+        {
             self.later.insert(key.to_vec(), item.clone());
             self.earlier.insert(key.to_vec(), item);
         }

@@ -9,7 +9,7 @@ use driftless_core::model::{ChangeOp, RowChange};
 use serde_json::Value;
 
 use crate::catalog::resource_if;
-use crate::cert_authority::{self, CertAuthority};
+use crate::cert_authority::{self, CertAuthority, PrivateKeyLocation};
 
 /// The key of the cluster's name and identity, which Teleport writes at its first start.
 pub(crate) const NAME: &[u8] = b"/cluster_configuration/name";
@@ -85,9 +85,13 @@ pub(crate) fn loss_of_identity(key: &[u8], old: &Value, new: &Value) -> Option<S
     let later = CertAuthority::new(kind, "", new);
     let is_rotation = later.has_rotated_since(&earlier);
     let is_same = |one: &Value, other: &Value| {
-        ["cert", "key", "public_key", "private_key"]
+        let private = |pair: &Value, field| pair[field].as_str().map(key_identity);
+        ["cert", "public_key"]
             .iter()
             .all(|field| one[field] == other[field])
+            && ["key", "private_key"]
+                .into_iter()
+                .all(|field: &str| private(one, field) == private(other, field))
     };
     let keeps_all = |set, usage| {
         let [old, new] = [old, new].map(|one: &Value| {
@@ -119,18 +123,35 @@ fn loss_of_recordings(
     new: &Value,
     all: impl Iterator<Item = Value>,
 ) -> Option<String> {
-    let had = private_keys(old);
+    let identities = |resource: &Value| -> BTreeSet<_> {
+        private_keys(resource)
+            .iter()
+            .map(|key| key_identity(key))
+            .collect()
+    };
+    let had = identities(old);
     let mut pairs = old["spec"]["activeKeyPairs"]
         .as_array()
         .into_iter()
         .flatten();
     let was_rotating = pairs.any(|pair| pair["state"] == "KEY_PAIR_STATE_ROTATING");
-    if was_rotating && !had.is_disjoint(&private_keys(new)) {
+    if was_rotating && !had.is_disjoint(&identities(new)) {
         return None;
     }
 
-    let left = all.flat_map(|resource| private_keys(&resource)).collect();
+    let left = all.flat_map(|resource| identities(&resource)).collect();
     (!had.is_subset(&left)).then(|| "has lost a key of its recordings".to_owned())
+}
+
+/// Returns what tells the field of a private key from that of another key. A multi-Region key in AWS KMS gets another ARN
+/// when its primary Region changes, and keeps its id.
+fn key_identity(key: &str) -> String {
+    match &PrivateKeyLocation::of(key, true) {
+        PrivateKeyLocation::AwsKms(arn) if let Some((_, id)) = arn.split_once(":key/mrk-") => {
+            id.to_owned()
+        }
+        _ => key.to_owned(),
+    }
 }
 
 /// Returns the private keys in a resource for the encryption of recordings.

@@ -18,7 +18,8 @@ pub(crate) struct HistoryArgs {
     #[command(flatten)]
     pub timeline: TimelineArg,
     /// Only this resource (role/dev), kind (role), prefix of keys (/roles/), table, or row (public.accounts/42)
-    pub what: Option<String>,
+    #[arg(num_args = 1..=2)]
+    pub what: Vec<String>,
     /// Begin at this time, or after this position; by default where the journal begins, or a day back in a backup
     #[arg(long, value_name = "TIME|POSITION")]
     pub since: Option<String>,
@@ -46,8 +47,8 @@ pub(crate) struct ShowArgs {
     #[command(flatten)]
     pub timeline: TimelineArg,
     /// A resource (role/dev), kind (role), key (/roles/dev/params), table, or row (public.accounts/42)
-    #[arg(required_unless_present = "changed")]
-    pub what: Option<String>,
+    #[arg(required_unless_present = "changed", num_args = 1..=2)]
+    pub what: Vec<String>,
     /// Print all resources that were deleted or changed since --at, in the order in which `tctl create -f` needs them
     #[arg(long, requires = "at", conflicts_with = "what")]
     pub changed: bool,

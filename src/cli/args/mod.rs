@@ -40,10 +40,19 @@ What happened?
   The region is gone       driftless promote --wait
   The backend was wiped    driftless promote --wait
   Both regions are gone    driftless restore --from URI --identity FILE --to URI
-  A role was deleted       driftless show role/dev | tctl create -f
+  Roles were deleted       driftless show --changed --at 10m --with-secrets | tctl create -f
 
 Exit codes: 0 done, 1 failed, 2 refused, 3 another process has taken over,
 4 the sides differ, or the journal or backup is damaged.";
+
+/// Joins the arguments that name a resource. As for `tctl`, they are `role/dev`, `role dev` or `scoped_role /staging::dev`.
+pub(crate) fn selector(words: &[String]) -> Option<String> {
+    match words {
+        [kind, name] if name.starts_with('/') => Some(format!("{kind} {name}")),
+        [] => None,
+        _ => Some(words.join("/")),
+    }
+}
 
 pub(crate) const CONFIG_VARIABLE: &str = "DRIFTLESS_CONFIG";
 const DEFAULT_CONFIG: &str = "/etc/driftless/clone.yaml";
@@ -212,7 +221,8 @@ pub(crate) struct TailArgs {
     /// postgresql://…, etcd://HOST/PREFIX, dynamodb://TABLE?region=…, firestore://… or sqlite:///DIR
     pub src: String,
     /// Only these items: a kind (role), a resource (role/dev), a table (public.orders), or a prefix of keys
-    pub what: Option<String>,
+    #[arg(num_args = 1..=2)]
+    pub what: Vec<String>,
     /// Also print the values and names that may be Teleport's secrets
     #[arg(long)]
     pub with_secrets: bool,
@@ -299,8 +309,8 @@ From then on, `run` with the same file follows the live backend. If it is interr
     /// Rehearse a failover with an auth server on a scratch copy
     #[command(
         after_help = "Copies the destination into a temporary SQLite backend in `state_dir`, and starts your own \
-                            `teleport` on it. That server listens only on 127.0.0.1, and cannot act on other systems, \
-                            because it gets no integrations. Lets it sign certificates with `tctl`, restarts it, \
+                            `teleport` on it. That server listens only on 127.0.0.1, and gets neither the integrations \
+                            nor the keys of the standby's file that lead to other systems. Lets it sign certificates with `tctl`, restarts it, \
                             compares its pins with those that the pipeline first saw, and removes everything. Only \
                             reads the destination, so you need not \
                             stop `run`. Exit code 1 if the rehearsal fails."
@@ -352,11 +362,13 @@ Fish: driftless completions fish > /etc/fish/completions/driftless.fish")]
 
 /// Options of `init`.
 #[derive(Clone, Debug, Args)]
-#[command(group(ArgGroup::new("cluster").required(true)))]
+#[command(group(ArgGroup::new("cluster")))]
+#[command(group(ArgGroup::new("input").required(true).multiple(true).args(["teleport_config", "helm_values", "reverse", "add_to"])))]
 #[command(group(ArgGroup::new("destination").required(true).multiple(true)))]
 #[command(
     override_usage = "driftless init --teleport-config <FILE> --standby <WHERE> [OPTIONS]\n       \
                             driftless init --helm-values <FILE> --standby <WHERE> [OPTIONS]\n       \
+                            driftless init --add-to <FILE> <--to <URI>|--backup-to <URI>> [OPTIONS]\n       \
                             driftless init --reverse [OPTIONS]"
 )]
 pub(crate) struct InitArgs {
@@ -367,21 +379,35 @@ pub(crate) struct InitArgs {
     #[arg(long, value_name = "FILE", group = "cluster")]
     pub helm_values: Option<PathBuf>,
     /// An AWS region, an absolute folder, or the teleport.yaml or Helm values of the standby cluster
-    #[arg(long, value_name = "WHERE", group = "destination")]
+    #[arg(
+        long,
+        value_name = "WHERE",
+        group = "destination",
+        requires = "cluster"
+    )]
     pub standby: Option<String>,
     /// Destination of the state: dynamodb://TABLE?region=…, firestore://COLLECTION?projectID=…, postgresql://…,
     /// etcd://HOST,HOST/PREFIX or sqlite:///DIR
     #[arg(long = "to", value_name = "URI", group = "destination")]
     pub to_state: Option<String>,
     /// Destination of the audit events, as in Teleport's `audit_events_uri`; may be given several times
-    #[arg(long, value_name = "URI", group = "destination")]
+    #[arg(long, value_name = "URI", group = "destination", requires = "cluster")]
     pub to_audit: Vec<String>,
     /// Destination of the recordings, as in Teleport's `audit_sessions_uri`
-    #[arg(long, value_name = "URI", group = "destination")]
+    #[arg(long, value_name = "URI", group = "destination", requires = "cluster")]
     pub to_recordings: Option<String>,
     /// Back up the state and the cluster's files to this bucket or file:///FOLDER; prints a new identity, once
     #[arg(long, value_name = "URI", group = "destination")]
     pub backup_to: Option<String>,
+    /// Encrypt the backup to this age recipient, or to those in this file, instead of a new identity; may be repeated
+    #[arg(long, value_name = "KEY|FILE", requires = "backup_to")]
+    pub recipient: Vec<String>,
+    /// Add the replica or the backup to this existing configuration, instead of writing a new one
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["output", "reverse"])]
+    pub add_to: Option<PathBuf>,
+    /// Write /etc/driftless/clone.yaml, and give the packaged systemd service the user and the folders that it needs
+    #[arg(long, conflicts_with_all = ["output", "reverse"])]
+    pub service: bool,
     /// Allow `run` to turn on the stream of a DynamoDB audit table, without asking
     #[arg(long)]
     pub enable_streams: bool,

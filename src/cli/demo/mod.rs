@@ -138,7 +138,7 @@ impl DemoRun {
         self.until_current(running).await?;
         self.command("history role").await?;
 
-        let show = format!("show --changed --at {before}");
+        let show = format!("show --changed --at {before} --with-secrets");
         self.say(&format!("$ driftless {show} | tctl create -f"))?;
         self.cluster.put(ROLE, &self.output(&show).await?, false)?;
         self.say("# The role is back; the demo plays the part of tctl.")
@@ -146,7 +146,7 @@ impl DemoRun {
 
     /// Returns whether the cluster has come back as it was.
     async fn wipe(&self, running: &mut Child) -> Result<bool> {
-        self.next("Disaster 2: someone wipes the backend. The brake keeps that from the replica.")
+        self.next("Disaster 2: someone wipes the backend. driftless pauses replication, so the replica stays intact.")
             .await?;
         self.cluster.silence();
         self.until_current(running).await?;

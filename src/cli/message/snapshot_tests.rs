@@ -442,6 +442,7 @@ fn receipts_of_a_drill() {
     use crate::commands::drill::DrillReport;
 
     let passed = DrillReport {
+        changed_settings: vec!["`keep_alive_interval` from 1m0s to 5m0s".to_owned()],
         pipeline: "state".to_owned(),
         passed: true,
         problems: Vec::new(),

@@ -127,7 +127,7 @@ pub(super) async fn run(
 
     if options.dry_run {
         printer.say(&UserMessage::of(
-            "Dry run: nothing speaks against this restore, and nothing was changed.",
+            "Dry run: all checks passed, and nothing was changed.",
         ))?;
     }
     Ok(ProgramExitCode::Done)
@@ -466,7 +466,7 @@ pub(super) fn before_damage(hold: &BrakeHold, complete: Option<Timestamp>) -> Us
     let mut message = UserMessage::marked(
         TerminalColour::Yellow,
         MARK,
-        format!("Restoring to {moment} {MARK}: {}.", hold.damage),
+        format!("Restoring to {moment} {MARK}: {}.", hold.cause()),
     );
     message.sentence("Later changes are left out.");
     let history = format!("driftless history --since {}", to.unwrap_or(hold.since));

@@ -3,18 +3,20 @@
 //! 1. Copy the destination into a new SQLite backend on this machine, or into a [`scratch_backend`].
 //! 2. Start an auth server on it, and wait for its heartbeat. It listens only on 127.0.0.1.
 //! 3. Let it sign certificates, and refuse one after a lock. Start it again.
-//!    Check that it has kept the cluster's name, authorities and users.
+//!    Check that it has kept the cluster's name, authorities, users and settings.
 //! 4. Stop the server, and remove everything.
 //!
 //! Invariant: source and destination are only read. The scratch copy holds private keys, so it is in the pipeline's own
 //! folder. If a crash leaves it there, the next `drill` or `forget` removes it.
 
+mod scratch_audit;
 mod scratch_backend;
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::io;
+use std::io::{self, Write as _};
 use std::net::{Ipv4Addr, TcpListener};
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Stdio};
@@ -25,17 +27,18 @@ use driftless_core::endpoint::{EndpointSettings, ScratchStore};
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{DataLayout, FindingSeverity, UnixMicros};
 use driftless_core::timing_settings::wall_clock;
-use driftless_teleport::cluster_summary::{self, ClusterSummary};
+use driftless_teleport::cluster_summary::{self, ClusterSettings, ClusterSummary};
 use driftless_teleport::filter::item_classes::ItemClass;
 use driftless_teleport::init::below;
 use driftless_teleport::live_cluster_guard::RunningClusterDetector;
-use driftless_teleport::standby::DrillAuthServer;
+use driftless_teleport::standby::{DrillAuthServer, SettingChange};
 use serde::Serialize;
 use serde_json::Value;
 use tokio_util::sync::CancellationToken;
 use tracing::instrument::WithSubscriber as _;
 use tracing::subscriber::NoSubscriber;
 
+use self::scratch_audit::{ScratchAuditSpace, ScratchAuditTable};
 use self::scratch_backend::DrillScratchBackend;
 use crate::backup::extra_file_backup;
 use crate::commands::promote::{self, PromotionReceipt};
@@ -106,6 +109,8 @@ pub(crate) struct DrillReport {
     pub warnings: Vec<String>,
     /// The parts of the standby's configuration that the drill's server did not have.
     pub untried: Vec<String>,
+    /// The stored settings that the server's start has changed. Empty unless the standby's configuration is known.
+    pub changed_settings: Vec<String>,
     /// What the destination holds.
     #[serde(flatten)]
     pub contents: ClusterSummary,
@@ -113,6 +118,21 @@ pub(crate) struct DrillReport {
     pub start_seconds: f64,
     /// Seconds that the whole rehearsal took.
     pub seconds: f64,
+}
+
+impl DrillReport {
+    fn note_changes(&mut self, changes: Vec<SettingChange>) {
+        let harmful = changes
+            .iter()
+            .filter(|change| change.level == FindingSeverity::Error);
+        let harmful = Vec::from_iter(harmful.map(|change| change.what.as_str())).join(", ");
+        if !harmful.is_empty() {
+            self.problems.push(format!(
+                "the auth server has changed these settings at its start: {harmful}"
+            ));
+        }
+        self.changed_settings = changes.into_iter().map(|change| change.what).collect();
+    }
 }
 
 /// Rehearses the failover of one pipeline.
@@ -172,6 +192,7 @@ pub(crate) async fn drill(
         warnings,
         contents,
         untried: Vec::new(),
+        changed_settings: Vec::new(),
         start_seconds: 0.0,
         seconds: 0.0,
     };
@@ -190,6 +211,11 @@ pub(crate) async fn drill(
                 ))
             })?;
             real = Some(DrillScratchBackend::new(space, &scratch.dir));
+        }
+
+        let mut audit_space = None;
+        if backend == DrillBackend::Real {
+            audit_space = ScratchAuditSpace::find(config, &scratch)?;
         }
 
         let rehearsing = async {
@@ -224,7 +250,18 @@ pub(crate) async fn drill(
                 .await?
                 .ok_or_else(stopped)?;
 
-            let serving = Box::pin(scratch.rehearse(&filling, store, program, &mut rehearsal));
+            let mut audit = None;
+            if let Some(space) = &audit_space {
+                audit = Some(space.create(config, &scratch, stop.clone()).await?);
+            }
+
+            let serving = Box::pin(scratch.rehearse(
+                &filling,
+                store,
+                audit.as_ref(),
+                program,
+                &mut rehearsal,
+            ));
             stop.run_until_cancelled(serving)
                 .await
                 .ok_or_else(stopped)?
@@ -232,6 +269,9 @@ pub(crate) async fn drill(
         let rehearsed = Box::pin(rehearsing).await;
         if let Some(real) = real {
             real.clean_up().await?;
+        }
+        if let Some(space) = audit_space {
+            space.backend.clean_up().await?;
         }
         rehearsed?;
         scratch.remove()?;
@@ -312,10 +352,11 @@ pub(crate) async fn of_backup(
         warnings: Vec::from_iter(
             point
                 .hold
-                .map(|hold| format!("a restore stops early, because {}", hold.damage)),
+                .map(|hold| format!("a restore stops early, because {}", hold.cause())),
         ),
         contents,
         untried: Vec::new(),
+        changed_settings: Vec::new(),
         start_seconds: 0.0,
         seconds: 0.0,
     };
@@ -331,7 +372,7 @@ pub(crate) async fn of_backup(
             license: program.license.or(license.as_deref()),
             ..program
         };
-        let rehearsing = Box::pin(scratch.rehearse(&filling, store, program, &mut rehearsal));
+        let rehearsing = Box::pin(scratch.rehearse(&filling, store, None, program, &mut rehearsal));
         stop.run_until_cancelled(rehearsing)
             .await
             .ok_or_else(stopped)??;
@@ -391,6 +432,7 @@ impl ScratchFolder {
         &self,
         config: &Config,
         mut scratch: ScratchStore,
+        audit: Option<&ScratchAuditTable>,
         program: AuthServerProgram<'_>,
         rehearsal: &mut DrillReport,
     ) -> Result<()> {
@@ -399,6 +441,7 @@ impl ScratchFolder {
         let [_, bodies] = route.codecs()?.clone();
         // Compare with the scratch copy, not the destination: `run` may change the destination at any time.
         let copy = cluster_summary::read(&**store, &*bodies).await?;
+        let stored = ClusterSettings::read(&**store, &*bodies).await?;
         let guard = route
             .heartbeats()
             .ok_or_else(|| Error::bug("cannot read heartbeats without a guard"))?;
@@ -406,12 +449,17 @@ impl ScratchFolder {
         scratch
             .storage
             .insert("type".to_owned(), Value::from(scratch.settings.backend().0));
+        scratch
+            .variables
+            .extend(audit.iter().flat_map(|table| table.store.variables.clone()));
         let settings = DrillAuthServer {
             storage: &scratch.storage,
+            audit: audit.map(|table| &table.store),
             standby: &config.standby.servers,
             folder: &self.dir,
             cluster: &copy.cluster,
             license: program.license,
+            is_readable: |file| File::open(file).is_ok(),
         };
         rehearsal.untried = settings.untried();
         if let Some(file) = &config.standby.file
@@ -434,6 +482,9 @@ impl ScratchFolder {
             if !is_restart && problem.is_none() {
                 rehearsal.start_seconds = begun.elapsed().as_secs_f64();
                 problem = self.sign_and_lock(program).await.err();
+                if let (None, Some(table)) = (&problem, audit) {
+                    problem = table.until_written().await?;
+                }
             }
             if let Some(problem) = problem {
                 rehearsal.problems.push(if is_restart {
@@ -449,6 +500,13 @@ impl ScratchFolder {
         rehearsal
             .warnings
             .extend(created_authorities(&copy, &running));
+        // Without the standby's file, the server has reset the settings of the cluster's file to the defaults.
+        if !settings.standby.config().is_null() {
+            let started = ClusterSettings::read(&**store, &*bodies).await?;
+            let mut changes = started.changes_since(&stored);
+            changes.retain(|change| settings.has_tokens() || !change.what.starts_with("`tokens`"));
+            rehearsal.note_changes(changes);
+        }
         Ok(())
     }
 
@@ -560,7 +618,13 @@ impl RunningAuthServer {
             .map_err(failed)?;
         let file = dir.join("teleport.yaml");
         let log = dir.join("log");
-        fs::write(&file, settings.config(&port.to_string())).map_err(failed)?;
+        let mut private = File::options();
+        private.write(true).create(true).truncate(true).mode(0o600);
+        let text = settings.config(&port.to_string());
+        private
+            .open(&file)
+            .and_then(|mut file| file.write_all(text.as_bytes()))
+            .map_err(failed)?;
         let output = File::create(&log).map_err(failed)?;
         let mut command = isolated("sh");
         command

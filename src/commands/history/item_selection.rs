@@ -34,7 +34,7 @@ impl ItemSelector {
         match self {
             Self::Name(text) | Self::Key(text) | Self::Prefix(text) if text.contains('#') => true,
             Self::Name(name) => name
-                .split('/')
+                .split(['/', ' '])
                 .next()
                 .is_some_and(resource_name::is_presence_kind),
             Self::Key(key) | Self::Prefix(key) => item_classes::prefixes(ItemClass::Presence)
@@ -72,7 +72,7 @@ impl HistoryRowReader {
         {
             return Ok(ItemSelector::Name(text.to_owned()));
         }
-        let (word, name) = text.split_at(text.find('/').unwrap_or(text.len()));
+        let (word, name) = text.split_at(text.find(['/', ' ']).unwrap_or(text.len()));
         // `tctl` takes plurals, too.
         let kind = resource_name::kinds()
             .find(|kind| *kind == word || word.strip_suffix('s') == Some(*kind));
@@ -87,8 +87,9 @@ impl HistoryRowReader {
     /// Returns whether the change `row` concerns an item of `selector`.
     pub(crate) fn selects(&self, selector: &ItemSelector, row: RowChange<'_>) -> Result<bool> {
         let is_within = |name: &str, outer: &str| {
-            name.strip_prefix(outer)
-                .is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+            name.strip_prefix(outer).is_some_and(|rest| {
+                rest.is_empty() || rest.starts_with('/') || rest.starts_with(" /")
+            })
         };
         let (ItemSelector::Name(text) | ItemSelector::Key(text) | ItemSelector::Prefix(text)) =
             selector;

@@ -118,9 +118,11 @@ pub(crate) fn show(
             ItemSelector::Key(_) => true,
             ItemSelector::Prefix(_) => false,
         };
-        shown
-            .items
-            .push((items.name(row, with_secrets)?, items.value(row)?));
+        let mut value = items.value(row)?;
+        if let (HistoryRowReader::Cluster(_), ItemSelector::Name(_)) = (&items, &selector) {
+            value = resource_undo::for_tctl(value);
+        }
+        shown.items.push((items.name(row, with_secrets)?, value));
     }
     drop(versions);
     if let HistoryRowReader::Cluster(codec) = &items

@@ -484,7 +484,7 @@ pub(super) async fn compare(config: &Config, pipeline: &PipelineConfig) -> Resul
     if pipeline.is_audit() {
         // A comparison of a year of events would take far longer than a failover may.
         return Ok(Some(format!(
-            "`promote` skips `driftless verify -p {name}`, which counts missing events: it takes too long"
+            "a failover does not wait for a comparison of the audit events; to count missing ones, run `driftless verify -p {name}`"
         )));
     }
     let verified = Box::pin(verify::verify(config, pipeline, false, 0)).await?;

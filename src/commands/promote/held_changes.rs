@@ -119,7 +119,7 @@ impl PromotionCandidate {
         let doubt = |more: &str| CommandObjection::new(format!("{DOUBT}{more}"));
         let objection = match self.receipt.recovery_point {
             Some(_) if obstacle == Some(RewindObstacle::ClusterRuns) => doubt(
-                ", and it lacks all later locks. An auth server already runs there, so it is not set back",
+                ", and it lacks all later locks. An auth server already runs there, so it is not rewound",
             ),
             Some(_) if route.pipeline.backup.is_some() && self.options.identity.is_none() => {
                 doubt(", and this machine has no journal of that time")
@@ -435,7 +435,7 @@ impl PromotionCandidate {
             let why = format!("`--accept-held` would leave no cluster, because the source {loss}");
             return Some(WriteRefusal::Unfit(why.into()));
         }
-        let why = format!("the brake holds changes, because {}", hold.damage);
+        let why = format!("the brake holds changes, because {}", hold.cause());
         let objection = CommandObjection::new(why)
             .with_remedy("For the state before that, add", "--source-lost")
             .with_remedy("For all changes, add", "--accept-held");
@@ -562,7 +562,7 @@ pub(super) async fn earlier_state(
 ) -> Result<Result<PreparedRewindState, RewindObstacle>> {
     let route = OpenPipeline::open(config, &slices[0])?;
     let attempt = format!(
-        "set {} back to {at}",
+        "rewind {} to {at}",
         TopicPartition::pipeline(&slices[0].name)
     );
     let (running, restored) = tokio::join!(

@@ -593,7 +593,7 @@ pub(crate) async fn examine(
     if let Some((_, hold)) = held_changes::first_hold(config, slices).await?
         && hold.accepted.is_none()
     {
-        let why = format!("the brake holds all changes, because {}", hold.damage);
+        let why = format!("the brake holds all changes, because {}", hold.cause());
         receipt
             .refusals
             .push(CommandObjection::new(why).with_remedy("See the choices", "driftless status"));

@@ -89,7 +89,7 @@ pub(crate) async fn promote(
     receipt.warnings.extend(known.warnings);
     receipt.warnings.extend((known.awaited > 0).then(|| {
         format!(
-            "when `run` last looked, {} sessions had ended whose recordings were not uploaded yet",
+            "sessions that had ended without an uploaded recording when `run` last checked: {}",
             known.awaited
         )
     }));

@@ -79,7 +79,7 @@ fn the_last_good_state_stays_and_a_hold_or_damage_stops_a_prune() {
 
     (0..12).for_each(|n| case.source.unset(&user(n)));
     case.back_up();
-    assert_says(&prune(&case, &["0s"]), 2, &["items in users"]);
+    assert_says(&prune(&case, &["0s"]), 2, &["users were deleted"]);
 }
 
 #[test]

@@ -82,8 +82,8 @@ fn going_back_names_each_kind_of_access_and_each_bot() {
     let removed = [
         ("/access_list_member/ops/eve", "access_list_member/ops/eve"),
         (
-            "/scoped/scoped_role_assignment/s/a/dynamic",
-            "scoped_role_assignment/s/a",
+            "/scoped/scoped_role_assignment/30010173746167696e670000/a/dynamic",
+            "scoped_role_assignment/dynamic /staging::a",
         ),
         ("/devices/id/stolen", "device/stolen"),
         ("/web/connectors/saml/connectors/old", "saml/old"),

@@ -177,7 +177,7 @@ fn a_restore_stops_before_a_disaster_that_nobody_has_accepted() {
         site.done("backup", &[]);
         let _running = case.start();
         let (done, restored) = case.restore(&[]);
-        assert_says(&done, 0, &["before the damage: ", "items in users"]);
+        assert_says(&done, 0, &["before the damage: ", "users were deleted"]);
         assert_same(&good, &restored.dump(now_us()));
         case.source.assert_in(&case.restored(&["--at", "end"]));
         assert_says(
@@ -289,7 +289,7 @@ fn a_snapshot_that_no_brake_has_judged_does_not_hide_a_disaster() {
         running.kill();
         assert!(!site.done("backup ls", &[])["hold"].is_null(), "{name}");
         let (done, restored) = case.restore(&[]);
-        assert_says(&done, 0, &["before the damage: ", "items in users"]);
+        assert_says(&done, 0, &["before the damage: ", "users were deleted"]);
         assert_same(&good, &restored.dump(now_us()));
         case.source.assert_in(&case.restored(&["--at", "end"]));
         sink.way().set(NetworkFault::Fair);

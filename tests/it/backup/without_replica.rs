@@ -685,7 +685,7 @@ fn a_backlog_of_etcd_that_only_a_promotion_has_read_is_a_pause_too() {
 
     // The brake may end the capture before that has recorded a head of the source.
     sh(site, "cp state/open_pause/state.json unobserved");
-    assert_says(&site.run("promote", &[]), 2, &["items in users"]);
+    assert_says(&site.run("promote", &[]), 2, &["users were deleted"]);
     sh(site, "cp unobserved state/open_pause/state.json");
     assert_says(
         &site.run("show", &["user/u0", "--at", &at.to_string()]),

@@ -284,11 +284,11 @@ fn unknown_keys_and_wrong_types_name_line_and_key() {
         ),
         (
             "parallel: lots\n",
-            "line 3: `parallel` must be a whole number from",
+            "line 3: `parallel` must be a whole number",
         ),
         (
             "parallel: [1]\n",
-            "line 3: `parallel` must be a whole number from",
+            "line 3: `parallel` must be a whole number",
         ),
         ("force: maybe\n", "line 3: `force` must be true or false"),
         (

@@ -429,3 +429,144 @@ fn a_backup_may_go_to_a_longer_prefix_of_the_same_etcd() {
         "{changed:?} {config}"
     );
 }
+
+/// Returns the configuration and the standby's file that `init` writes for `cluster`.
+#[track_caller]
+fn both_files(cluster: &str, options: &str) -> [String; 2] {
+    let folder = tempfile::tempdir().unwrap();
+    let done = init(
+        folder.path(),
+        cluster,
+        &format!("{options} -o clone.yaml --enable-streams"),
+    );
+    assert_eq!(done.code, Some(0), "{}", done.stderr);
+    ["clone.yaml", "clone-standby.yaml"]
+        .map(|name| std::fs::read_to_string(folder.path().join(name)).unwrap())
+}
+
+#[test]
+fn the_standbys_file_keeps_what_belongs_to_the_cluster_and_not_to_the_machine() {
+    let cluster = "teleport:\n  nodename: auth-1\n  storage:\n    type: postgresql\n    \
+        conn_string: 'host=a dbname=d pool_max_conns=20'\n    audit_sessions_uri: gs://tapes/records?projectID=acme\n";
+    let options = "--teleport-config in.yaml --to postgresql://u@b/d --to-recordings gs://tapes-2";
+    let [config, standby] = both_files(cluster, options);
+    assert!(config.contains("gs://tapes/records"), "{config}");
+    for expected in [
+        "b/d?pool_max_conns=20",
+        "gs://tapes-2?projectID=acme",
+        "cluster_name: \"auth-1\"",
+    ] {
+        assert!(standby.contains(expected), "{standby}");
+    }
+    assert!(!standby.contains("nodename"), "{standby}");
+}
+
+#[test]
+fn athenas_results_move_to_the_standbys_region() {
+    let athena = "athena://db.events?locationS3=s3://log/events&queryResultsS3=s3://results/q";
+    let cluster = format!(
+        "teleport: {{storage: {{type: dynamodb, region: us-east-1, table_name: state, audit_events_uri: '{athena}', \
+         audit_sessions_uri: 's3://tapes'}}}}"
+    );
+    let [_, standby] = both_files(&cluster, "--teleport-config in.yaml --standby us-west-2");
+    assert!(standby.contains("results-us-west-2"), "{standby}");
+}
+
+#[test]
+fn no_configuration_leaves_out_the_state_or_reads_a_folder_of_another_pod() {
+    let folder = tempfile::tempdir().unwrap();
+    for (backend, why) in [
+        ("consul", "`storage.type` is consul"),
+        (
+            "postgresql, conn_string: 'host=a'",
+            "not copied: the cluster state",
+        ),
+    ] {
+        let cluster = format!(
+            "teleport: {{storage: {{type: {backend}, region: us-east-1, audit_sessions_uri: 's3://tapes'}}}}"
+        );
+        assert_refused(
+            &init(
+                folder.path(),
+                &cluster,
+                "--teleport-config in.yaml --standby us-west-2",
+            ),
+            why,
+        );
+    }
+
+    let values = "clusterName: c\nauth: {teleportConfig: {teleport: {storage: {type: postgresql, conn_string: 'host=a'}}}}";
+    let options =
+        "--helm-values in.yaml --to postgresql://u@b/d --backup-to s3://backups?region=us-west-2";
+    let [config, _] = both_files(values, options);
+    assert!(
+        !config.contains("name: audit") && config.contains("only the auth server's"),
+        "{config}"
+    );
+}
+
+#[test]
+fn a_replica_and_a_backup_are_added_to_an_existing_file() {
+    let site = driftless_testkit::program::TestSite::new("added", "");
+    let folder = site.folder();
+    let source = driftless_testkit::teleport::SqliteDb::create(
+        folder.join("data/backend"),
+        &crate::support::cluster::cluster_items(),
+    );
+    let cluster = format!(
+        "teleport: {{data_dir: {}}}\nauth_service: {{cluster_name: example.com}}",
+        folder.join("data").display()
+    );
+    let backup = format!(
+        "--backup-to {} --recipient {}",
+        site.bucket(),
+        site.recipient()
+    );
+    let run = |options: &str| {
+        let done = init(folder, &cluster, options);
+        assert_eq!(done.code, Some(0), "{}", done.stderr);
+        assert!(!done.stdout.contains("AGE-SECRET"), "{}", done.stdout);
+    };
+    let read = |name: &str| std::fs::read_to_string(folder.join(name)).unwrap();
+
+    run(&format!("--teleport-config in.yaml {backup} -o first.yaml"));
+    run(&format!(
+        "--teleport-config in.yaml {backup} --to sqlite://{}/mixed -o mixed.yaml",
+        folder.display()
+    ));
+    let program = env!("CARGO_BIN_EXE_driftless");
+    for command in ["clone -p state", "promote -p state --servers-stopped"] {
+        crate::support::backup::sh(&site, &format!("'{program}' {command} -c mixed.yaml"));
+    }
+    assert_refused(
+        &init(folder, &cluster, "--reverse -c mixed.yaml"),
+        "it has only a backup",
+    );
+    let before = read("first.yaml");
+    let add_replica = format!(
+        "--teleport-config in.yaml --standby {} --add-to first.yaml",
+        folder.join("replica").display()
+    );
+    run(&add_replica);
+    let after = read("first.yaml");
+    let mut lines = after.lines();
+    assert!(
+        before.lines().all(|old| lines.any(|new| new == old)),
+        "{after}"
+    );
+    assert_eq!(after.matches("dst:").count(), 3, "{after}");
+    assert!(read("first-standby.yaml").contains("replica"));
+    assert_refused(&init(folder, &cluster, &add_replica), "has a `dst` already");
+
+    std::fs::write(
+        site.config(),
+        format!(
+            "# mine\nname: mine\nsrc: {}\ndst: {{type: sqlite, path: copy}}\n",
+            source.yaml()
+        ),
+    )
+    .unwrap();
+    run(&format!("{backup} --add-to {}", site.config().display()));
+    site.done("backup", &[]);
+    site.done("backup verify", &["-i", "identity"]);
+}

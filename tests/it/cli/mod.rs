@@ -12,6 +12,7 @@ mod pipeline_states;
 mod preflight;
 mod run_as_root;
 mod secrets;
+mod typed_input;
 mod untrusted_input;
 mod verdict;
 mod without_file;

@@ -232,7 +232,7 @@ fn a_hold_a_failover_and_a_failback_are_told() {
     let promotions = notices.iter().filter(|one| one["event"] == "promotion");
     assert_eq!(promotions.count(), 1, "{notices:#?}");
 
-    watched.follow(&promoted, "When the other side answers", &[]);
+    watched.follow(&promoted, "Once the old primary is reachable", &[]);
     watched.agree("protected", None);
     watched.wait_for_heartbeat();
 }

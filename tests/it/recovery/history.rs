@@ -509,10 +509,10 @@ fn one_pipe_has_all_that_was_deleted_or_changed() {
     ];
     let shown = site.run("show", &changed);
     assert_eq!(objects(shown.stdout.as_bytes()), expected);
-    let member = r"tctl acl users add ops 'o'\''neil'";
+    let member = r"tctl acl users add -- ops 'o'\''neil'";
     let said = [
         member,
-        "tctl users reset alice",
+        "tctl users reset -- alice",
         "Left out: /future/",
         "role/backdoor was created",
     ];

@@ -17,5 +17,6 @@ mod saved_old_side;
 mod source_lost;
 mod source_states;
 mod standby;
+mod teleport_18;
 mod test_cluster;
 mod whole_cluster;

@@ -223,7 +223,11 @@ fn promote_does_not_wait(region: &ProxiedSource, has_journal: bool) {
     site.timing("answer=2s");
     let done = site.run("promote", &["--source-lost", "--json"]);
     assert_eq!(receipt(&done)["promoted"], true);
-    assert!(done.stderr.contains("asking both sides"), "{}", done.stderr);
+    assert!(
+        done.stderr.contains("checking both sides"),
+        "{}",
+        done.stderr
+    );
     outlives_promotion(&site, running);
     assert_eq!(site.run("gate", &[]).code, Some(0));
 }

@@ -402,11 +402,11 @@ fn a_file_with_one_key_would_discard_what_tctl_has_set() {
     for (file, found) in [
         (
             "auth_service: {authentication: {type: local}}\n---\n",
-            &["from webauthn", "from strict", "passwordless"][..],
+            &["from webauthn", "from strict"][..],
         ),
         (
             "clusterName: example.com\nteleportConfig: {teleport: {data_dir: /mnt}}",
-            &["from webauthn", "no volume"],
+            &["from webauthn", "passwordless` from off to on", "no volume"],
         ),
         ("auth_service: {enabled: Nope}", &["is not enabled"]),
         ("teleport: [", &["would not start"]),

@@ -38,6 +38,8 @@ pub struct ScratchStore {
     pub settings: Arc<dyn EndpointSettings>,
     /// The keys of `storage:` with which an auth server uses it, except `type`.
     pub storage: Map<String, Value>,
+    /// For a table of audit events, its `audit_events_uri`.
+    pub audit_uri: Option<String>,
     /// The environment variables that the server needs for that.
     pub variables: Vec<(String, String)>,
 }
@@ -51,6 +53,7 @@ impl ScratchStore {
             .map(|(key, value)| (key.to_owned(), value))
             .collect();
         Self {
+            audit_uri: settings.audit_uri(),
             settings,
             storage,
             variables: Vec::new(),

@@ -333,32 +333,7 @@ impl BrakeHold {
 
     /// Returns the named damage, in words that follow "because".
     pub fn cause(&self) -> String {
-        let all: Vec<_> = self.named().map(DetectedDamage::to_string).collect();
-        all.join(", and ")
-    }
-}
-
-impl fmt::Display for DetectedDamage {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Deletions { class, deleted, of } => {
-                let class = if class.is_empty() {
-                    String::new()
-                } else {
-                    format!(" in {class}")
-                };
-                write!(
-                    f,
-                    "the source has lost at least {deleted} of {of} items{class}"
-                )
-            }
-            Self::Source(what) => write!(f, "the source {what}"),
-            Self::RolledBack(sign) => write!(f, "the source was rolled back: {sign}"),
-            Self::LostPromotion => {
-                f.write_str("the source was rolled back: it has lost the record of its promotion")
-            }
-            Self::Rewind => f.write_str("`promote --at` has not finished setting the replica back"),
-        }
+        DetectedDamage::describe(&Vec::from_iter(self.named()))
     }
 }
 
@@ -385,7 +360,7 @@ impl fmt::Display for BrakeHold {
             f,
             "; to fail over to the state before that, run `driftless promote --source-lost`. "
         )?;
-        write!(f, "Only if the source is right, run `driftless resume`")
+        write!(f, "If it was intentional, run `driftless resume`")
     }
 }
 

@@ -8,6 +8,7 @@ mod change_batch;
 mod check_finding;
 mod checkpoint;
 mod checkpoint_markers;
+mod damage_text;
 pub mod earlier_formats;
 mod event_retention;
 mod key_redaction;

@@ -23,6 +23,8 @@ pub struct ConfigFileContext<'a> {
     pub is_generated: bool,
     /// Looks up the variables and files in `${…}`.
     pub environment: &'a dyn ExpansionEnvironment,
+    /// Whether the file has only the keys of `teleport backend clone` at its top. That tool ignores unknown keys.
+    pub is_teleports_format: Cell<bool>,
     /// Notes for the user that are not errors.
     pub notes: RefCell<Vec<String>>,
     /// The timing of the process, which becomes part of the settings of each side.
@@ -567,14 +569,59 @@ impl<'a> ConfigSection<'a> {
         }
     }
 
+    /// Accepts the keys whose only job is to hold a YAML anchor for the rest of `text`.
+    pub fn accept_anchors(&self, text: &str) {
+        let lines: Vec<_> = text.lines().collect();
+        for entry in &self.entries {
+            let line = usize::try_from(entry.key.line)
+                .ok()
+                .and_then(|line| lines.get(line.checked_sub(1)?));
+            let value = line.and_then(|line| line.strip_prefix(&entry.key.name)?.strip_prefix(':'));
+            if entry.key.name.starts_with("x-")
+                || value.is_some_and(|value| value.trim_start().starts_with('&'))
+            {
+                entry.used.set(true);
+            }
+        }
+    }
+
+    /// Whether the unknown key of `entry` can be ignored as Teleport does. It cannot if it resembles a `known` one, or may
+    /// be the rest of a value: the user would then rely on a setting that has no effect.
+    fn is_harmless(&self, entry: &ConfigEntry<'_>, known: &[&str]) -> bool {
+        let name = &entry.key.name.to_lowercase();
+        let resembles = |key: &&str| {
+            strsim::levenshtein(name, key) <= 2
+                || key.contains(name)
+                || key.len() > 3 && name.contains(key)
+        };
+        self.context.is_teleports_format.get()
+            && shown(name) == name
+            && !matches!(entry.node.value, YamlValue::Null)
+            && !self
+                .entries
+                .iter()
+                .any(|one| one.is_secret.get() && one.node.line == entry.key.line)
+            && !known.iter().any(resembles)
+    }
+
     /// Fails if the section has a key that no code has requested.
     pub fn finish(self) -> Result<()> {
+        let mut known = self.requested.take();
+        known.sort_unstable();
+        known.dedup();
+        for entry in self.entries.iter().filter(|entry| !entry.used.get()) {
+            if self.is_harmless(entry, &known) {
+                let what = format!(
+                    "the unknown key `{}`{} is ignored",
+                    entry.key.name, self.location
+                );
+                self.context.note(entry.key.line, what);
+                entry.used.set(true);
+            }
+        }
         let Some(entry) = self.entries.iter().find(|entry| !entry.used.get()) else {
             return Ok(());
         };
-        let mut known = self.requested.into_inner();
-        known.sort_unstable();
-        known.dedup();
         let name = shown(&entry.key.name);
         // In `{ password: ab,cd }`, YAML reads the rest of the password as a key.
         let mut before = self

@@ -1,12 +1,11 @@
-//! Parses sizes and durations.
+//! Parses sizes, durations and moments.
 //!
-//! A size is a whole number with a unit. A duration is a sum of such numbers. Nothing is rounded or guessed: `10K` is
-//! refused, because `K` can mean 1 000 or 1 024.
+//! Nothing is rounded or guessed: `10K` is refused, because `K` can mean 1 000 or 1 024.
 
 use std::time::Duration;
 
-use jiff::Timestamp;
-use jiff::tz::Offset;
+use jiff::tz::TimeZone;
+use jiff::{Span, SpanRelativeTo, Timestamp, ZonedDateTime};
 
 /// Says what a size looks like, for errors.
 pub const SIZE: &str = "a size such as 256MiB, 50GiB or a number of bytes";
@@ -32,31 +31,11 @@ pub fn size(text: &str) -> Option<u64> {
     number.checked_mul(factor)
 }
 
-/// Parses a duration: a sum of whole numbers, each with `ms`, `s`, `m`, `h` or `d`, such as `5s` or `1h30m`.
+/// Parses a duration such as `5s`, `1h30m`, `90min` or `2 weeks`. Months and years have no fixed length, and are refused.
 pub fn duration(text: &str) -> Option<Duration> {
-    let mut rest = text.trim();
-    let mut total = Duration::ZERO;
-    if rest.is_empty() {
-        return None;
-    }
-    while !rest.is_empty() {
-        let (number, tail) = split(rest)?;
-        let unit_len = tail
-            .find(|c: char| c.is_ascii_digit())
-            .unwrap_or(tail.len());
-        let (unit, next) = tail.split_at(unit_len);
-        let millis: u64 = match unit {
-            "ms" => 1,
-            "s" => 1_000,
-            "m" => 60_000,
-            "h" => 3_600_000,
-            "d" => 86_400_000,
-            _ => return None,
-        };
-        total = total.checked_add(Duration::from_millis(number.checked_mul(millis)?))?;
-        rest = next;
-    }
-    Some(total)
+    let span: Span = text.trim().parse().ok()?;
+    let duration = span.to_duration(SpanRelativeTo::days_are_24_hours()).ok()?;
+    duration.try_into().ok()
 }
 
 fn split(text: &str) -> Option<(u64, &str)> {
@@ -70,18 +49,38 @@ fn split(text: &str) -> Option<(u64, &str)> {
 /// What [`moment`] accepts, for errors.
 pub const MOMENT: &str = "a time such as 2026-04-01T12:10:30Z, a date, an age such as 1h, or `now`";
 
-/// Reads a moment: a date, a date and a time, `now`, or a [`duration`] before it. Without an offset, it is in UTC.
+/// Reads a moment: a date, a date and a time, `now`, or an age such as `1h` or `2 days ago`. Without an offset or a time
+/// zone, it is in UTC.
 pub fn moment(text: &str, now: Timestamp) -> Option<Timestamp> {
-    let in_utc = || Offset::UTC.to_timestamp(text.parse().ok()?).ok();
-    let ago = || {
-        now.checked_sub(duration(text).filter(|_| text.ends_with(char::is_alphabetic))?)
-            .ok()
-    };
-    text.parse()
-        .ok()
-        .or_else(in_utc)
-        .or_else(ago)
-        .or((text == "now").then_some(now))
+    let text = text.trim();
+    if text == "now" {
+        return Some(now);
+    }
+    if let Ok(age) = text.parse::<Span>() {
+        return Some(
+            now.to_zoned_datetime(TimeZone::UTC)
+                .checked_sub(age.abs())
+                .ok()?
+                .timestamp(),
+        );
+    }
+
+    // `date`, Go and PostgreSQL write the zone after a space.
+    let text = text
+        .strip_suffix(" UTC")
+        .or(text.strip_suffix(" GMT"))
+        .unwrap_or(text);
+    let text = text
+        .replace(" +", "+")
+        .replace(" -", "-")
+        .replace(" Z", "Z");
+    if let Ok(exact) = text.parse() {
+        return Some(exact);
+    }
+    if text.contains('[') {
+        return Some(text.parse::<ZonedDateTime>().ok()?.timestamp());
+    }
+    TimeZone::UTC.to_timestamp(text.parse().ok()?).ok()
 }
 
 #[cfg(test)]
@@ -110,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn durations_are_sums_of_whole_units() {
+    fn durations_need_a_unit_of_fixed_length() {
         for (text, millis) in [
             ("5s", Some(5_000)),
             ("24h", Some(86_400_000)),
@@ -119,13 +118,47 @@ mod tests {
             ("7d", Some(604_800_000)),
             ("0s", Some(0)),
             ("5", None),
-            ("5 s", None),
+            ("5 s", Some(5_000)),
+            ("90min", Some(5_400_000)),
+            ("1w", Some(604_800_000)),
+            ("1 month", None),
             ("s", None),
             ("", None),
-            ("1.5h", None),
+            ("1.5h", Some(5_400_000)),
             ("-5s", None),
         ] {
             assert_eq!(duration(text), millis.map(Duration::from_millis), "{text}");
+        }
+    }
+
+    #[test]
+    fn moments_are_read_as_people_type_them() {
+        let now = "2026-04-01T13:10:00Z".parse().unwrap();
+        for text in [
+            "2026-04-01 12:10:00 UTC",
+            "2026-04-01 14:10:00 +0200",
+            "2026-04-01 07:10 -05:00",
+            "2026-04-01 12:10:00 +0000 UTC",
+            "2026-04-01T08:10[America/New_York]",
+            " 2026-04-01T12:10 ",
+            "1h ago",
+            "60min",
+            "1 hour",
+        ] {
+            assert_eq!(
+                moment(text, now),
+                "2026-04-01T12:10:00Z".parse().ok(),
+                "{text}"
+            );
+        }
+        for text in [
+            "2026-04-01T12:10[Nowhere/City]",
+            "2026-04-01 12:10 CEST",
+            "42",
+            "",
+            "@42",
+        ] {
+            assert_eq!(moment(text, now), None, "{text}");
         }
     }
 }

@@ -56,7 +56,7 @@ pub fn read_text(path: &Path) -> Result<String, String> {
     if text.len() as u64 > MAX_FILE {
         return Err("it is larger than 1 MiB, so it is probably the wrong file".into());
     }
-    Ok(text)
+    Ok(text.trim_start_matches('\u{feff}').to_owned())
 }
 
 fn reason(error: std::io::Error) -> String {

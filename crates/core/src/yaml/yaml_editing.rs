@@ -15,7 +15,7 @@ use crate::error::{Error, Result};
 pub fn set(file: &str, text: &str, path: &[&str], value: &Json) -> Result<String> {
     let top = yaml_tree::parse(file, text)?.value;
     let mut expected = top.json();
-    if path.iter().fold(&expected, |map, key| &map[key]) == value {
+    if path.iter().fold(&expected, |outer, key| child(outer, key)) == value {
         return Ok(text.to_owned());
     }
     put(&mut expected, path, value);
@@ -27,8 +27,15 @@ pub fn set(file: &str, text: &str, path: &[&str], value: &Json) -> Result<String
     let mut map = &top;
     let mut wanted = &expected;
     for key in path {
+        wanted = child(wanted, key);
+        if let YamlValue::List(nodes) = map {
+            match key.parse().ok().and_then(|index: usize| nodes.get(index)) {
+                Some(node) => map = &node.value,
+                None => candidates.extend(appended(text, nodes, wanted)),
+            }
+            continue;
+        }
         let YamlValue::Map(entries) = map else { break };
-        wanted = &wanted[key];
         candidates.extend(rewritten(text, entries, key, wanted));
         let Some((_, node)) = entries.iter().find(|(name, _)| name.name == *key) else {
             break;
@@ -54,16 +61,55 @@ pub fn document(entries: &serde_json::Map<String, Json>) -> String {
         .collect()
 }
 
+/// Returns the value under `key`, which in a list is an index.
+fn child<'j>(outer: &'j Json, key: &str) -> &'j Json {
+    match key.parse::<usize>() {
+        Ok(index) if outer.is_array() => &outer[index],
+        _ => &outer[key],
+    }
+}
+
 fn put(target: &mut Json, path: &[&str], value: &Json) {
     match (path, &mut *target) {
         ([], _) => target.clone_from(value),
         ([key], Json::Object(map)) if value.is_null() => drop(map.remove(*key)),
+        ([key, rest @ ..], Json::Array(all)) if let Ok(index) = key.parse::<usize>() => {
+            all.resize(all.len().max(index + 1), Json::Null);
+            put(&mut all[index], rest, value);
+        }
         ([key, rest @ ..], Json::Object(_) | Json::Null) => put(&mut target[key], rest, value),
         _ => {
             *target = Json::Null;
             put(target, path, value);
         }
     }
+}
+
+/// Adds the map `value` after the last of `nodes`. Assumes that these are a block.
+fn appended(text: &str, nodes: &[YamlNode], value: &Json) -> Option<String> {
+    let mut lines: Vec<_> = text.lines().collect();
+    let first = usize::try_from(nodes.last()?.line).ok()?.checked_sub(1)?;
+    let indent = lines.get(first)?.find('-')?;
+    let is_blank = |line: &str| matches!(line.trim_start().chars().next(), None | Some('#'));
+    let below = lines
+        .iter()
+        .enumerate()
+        .skip(first + 1)
+        .filter(|(_, line)| !is_blank(line));
+    let inside = below.take_while(|(_, line)| line.len() - line.trim_start().len() > indent);
+    let end = inside.last().map_or(first, |(index, _)| index) + 1;
+
+    let entries = value
+        .as_object()?
+        .iter()
+        .map(|(key, value)| block(indent + 2, key, value));
+    let item = format!(
+        "{:indent$}- {}",
+        "",
+        Vec::from_iter(entries).join("\n").trim_start()
+    );
+    lines.insert(end, &item);
+    Some(lines.join("\n") + "\n")
 }
 
 /// Replaces the lines of `key`, or adds them after the last of `entries`. Assumes that these are a block.

@@ -95,36 +95,50 @@ impl YamlNode {
     }
 }
 
-/// Parses one YAML document. `file` is the name of the file, for errors.
+/// Parses one YAML document, and ignores empty ones around it. `file` is the name of the file, for errors.
 pub fn parse(file: &str, text: &str) -> Result<YamlNode> {
     let options = serde_saphyr::options! {
         with_snippet: false,
         duplicate_keys: DuplicateKeyPolicy::Error,
         non_finite_float_policy: NonFiniteFloatPolicy::AsString,
     };
-    serde_saphyr::from_str_with_options::<Spanned<YamlValue>>(text, options)
-        .map(YamlNode::from)
+    let documents = serde_saphyr::from_multiple_with_options::<Spanned<YamlValue>>(text, options)
         .map_err(|error| {
-            let line = error.location().map_or(1, |location| location.line());
-            Error::config(format!(
-                "cannot read {file} line {line}: {}",
-                sentence(&error, text)
-            ))
-        })
+        let line = error.location().map_or(1, |location| location.line());
+        Error::config(format!(
+            "cannot read {file} line {line}: {}",
+            sentence(&error, text)
+        ))
+    })?;
+    let documents = documents.into_iter().map(YamlNode::from);
+    let mut filled = documents.filter(|node| !matches!(node.value, YamlValue::Null));
+    let first = filled.next().unwrap_or(YamlNode {
+        line: 1,
+        value: YamlValue::Null,
+    });
+    match filled.next() {
+        None => Ok(first),
+        Some(second) => Err(Error::config(format!(
+            "cannot read {file} line {}: a second YAML document begins; keep only one, and write several pipelines as a list \
+             under `pipelines`",
+            second.line
+        ))),
+    }
 }
 
 /// Describes a parser error in one sentence. Avoids the parser's own message where that could reveal a value.
 fn sentence(error: &YamlError, text: &str) -> String {
     match error {
         // A key without a colon may be a piece of a password with commas.
-        YamlError::DuplicateMappingKey { key: Some(key), .. } if text.contains(&format!("{}:", shown(key))) => {
-            format!("the key `{}` is set twice; remove one of the two", shown(key))
+        YamlError::DuplicateMappingKey { key: Some(key), .. }
+            if text.contains(&format!("{}:", shown(key))) =>
+        {
+            format!(
+                "the key `{}` is set twice; remove one of the two",
+                shown(key)
+            )
         }
         YamlError::DuplicateMappingKey { .. } => "a key is set twice; remove one of the two".into(),
-        YamlError::MultipleDocuments { .. } => {
-            "a second YAML document begins; keep only one, and write several pipelines as a list under `pipelines`"
-                .into()
-        }
         YamlError::ExternalMessage { msg, .. } if msg.starts_with("unexpected character") => {
             "not valid YAML: unexpected character; put the value in quotes".into()
         }

@@ -19,6 +19,11 @@ const PROVEN: Duration = Duration::from_secs(20 * 60);
 /// For each auth server with a valid heartbeat, when that expires.
 pub(crate) type AuthServerExpiries = BTreeMap<String, i64>;
 
+/// Returns how many readers AWS promises for a shard. A global table takes one place for its own replication.
+pub(crate) fn places(is_global: bool) -> usize {
+    if is_global { 1 } else { 2 }
+}
+
 /// What is known about the other readers of a stream.
 #[derive(Debug, Default)]
 pub(crate) struct OtherStreamReaders {
@@ -31,6 +36,7 @@ pub(crate) struct OtherStreamReaders {
     /// The end of the short pause for a server that is starting.
     starting_until: Option<Instant>,
     refusals: u32,
+    is_global: bool,
     /// When the last page arrived, plus the time for which driftless has given way since.
     served: Option<Instant>,
 }
@@ -43,11 +49,16 @@ impl OtherStreamReaders {
         }
     }
 
-    /// Whether auth servers take both places of a shard.
+    /// Notes whether the table belongs to a global table.
+    pub(crate) fn set_global(&mut self, is_global: bool) {
+        self.is_global = is_global;
+    }
+
+    /// Whether auth servers take all places of a shard.
     pub(crate) fn is_crowded(&self) -> bool {
         self.servers
             .as_ref()
-            .is_some_and(|servers| servers.len() >= 2)
+            .is_some_and(|servers| servers.len() >= places(self.is_global))
     }
 
     /// Whether nothing has changed for the time `long`.
@@ -163,5 +174,14 @@ mod tests {
         ] {
             assert_eq!(play(events), expected, "{events}");
         }
+    }
+
+    #[test]
+    fn one_auth_server_fills_the_stream_of_a_global_table() {
+        let mut readers = OtherStreamReaders::new(Duration::from_secs(1));
+        readers.set_servers(Instant::now(), [("a".to_owned(), 1)].into());
+        assert!(!readers.is_crowded());
+        readers.set_global(true);
+        assert!(readers.is_crowded());
     }
 }

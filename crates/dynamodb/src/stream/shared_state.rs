@@ -12,6 +12,7 @@ use tokio::time::Instant;
 
 use super::reader_limit::OtherStreamReaders;
 use crate::connect::DynamoTableClient;
+use crate::describe_table::present;
 use crate::read_items::DynamoItemReader;
 
 /// A request for the head.
@@ -35,6 +36,9 @@ pub(crate) struct SharedStreamState {
     expected: AtomicBool,
     problem: Mutex<Option<String>>,
     table: DynamoItemReader,
+    access: DynamoTableClient,
+    /// Whether the table belongs to a global table. That matters only beside a single auth server.
+    is_global: OnceCell<bool>,
     /// See [`DynamoItemReader::start_lock`].
     pub(super) start_lock: OnceCell<Option<String>>,
     pub(crate) readers: Mutex<OtherStreamReaders>,
@@ -51,6 +55,8 @@ impl SharedStreamState {
             expected: AtomicBool::default(),
             problem: Mutex::default(),
             table: DynamoItemReader::new(access),
+            access: access.clone(),
+            is_global: OnceCell::new(),
             readers: Mutex::new(OtherStreamReaders::new(
                 access.options().timing.periods.give_way,
             )),
@@ -75,6 +81,12 @@ impl SharedStreamState {
     pub(crate) async fn find_servers(&self) -> Result<()> {
         let servers = self.table.servers().await?;
         let is_live = !servers.is_empty();
+        if servers.len() == 1 {
+            let describe =
+                || async { Result::Ok(!present(&self.access).await?.replicas.is_empty()) };
+            let is_global = *self.is_global.get_or_try_init(describe).await?;
+            self.readers.lock().set_global(is_global);
+        }
         self.readers.lock().set_servers(Instant::now(), servers);
         if is_live {
             self.start_lock

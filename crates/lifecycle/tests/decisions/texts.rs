@@ -12,7 +12,7 @@ fn a_dry_run_names_each_step() {
     let steps: Vec<_> = actions.iter().map(ToString::to_string).collect();
     let expected = [
         "apply the last changes to dst",
-        "fence the writers of dst",
+        "stop all pipelines from writing to dst",
         "record dst as primary on timeline 2",
         "remove the checkpoints from dst",
     ];
@@ -40,7 +40,7 @@ fn a_refusal_names_the_site_and_the_commands_that_help() {
             "driftless restore --to src --force --servers-stopped --at 1970-01-01T00:00:10Z -p state",
         ),
         (
-            "Go on with what dst has",
+            "Continue from dst",
             "driftless promote --to dst --source-lost -p state",
         ),
     ];

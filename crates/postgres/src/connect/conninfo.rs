@@ -213,7 +213,7 @@ impl ConnectionParameters {
             DsnKeyRule::Unknown => {
                 return Err(wrong(
                     dsn_parser::shown(&key),
-                    "is not a key that libpq or pgx knows; a setting of the server goes into options='-c name=value'",
+                    "is not a key that libpq or pgx knows",
                 ));
             }
         }

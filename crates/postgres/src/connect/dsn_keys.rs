@@ -14,7 +14,7 @@ pub(crate) enum DsnKeyRule {
     OnlyValues(&'static [&'static str]),
     /// driftless does not support the key. The text says what to do instead.
     Refused(&'static str),
-    /// Neither libpq nor pgx has such a key.
+    /// Neither libpq nor pgx has such a key, and it is no setting of the server.
     Unknown,
 }
 
@@ -83,7 +83,7 @@ pub(crate) fn rule(key: &str) -> DsnKeyRule {
         | "keepalives_interval"
         | "keepalives_count"
         | "tcp_user_timeout" => DsnKeyRule::Used,
-        "search_path" | "role" | "timezone" | "TimeZone" => DsnKeyRule::Setting,
+        "role" => DsnKeyRule::Setting,
         "pool_max_conns"
         | "pool_min_conns"
         | "pool_min_idle_conns"
@@ -111,8 +111,33 @@ pub(crate) fn rule(key: &str) -> DsnKeyRule {
         "requiressl" => DsnKeyRule::OnlyValues(&["0"]),
         "min_protocol_version" => DsnKeyRule::OnlyValues(&["3.0"]),
         "max_protocol_version" => DsnKeyRule::OnlyValues(&["3.0", "3.2", "latest"]),
-        _ => refusal(key).map_or(DsnKeyRule::Unknown, DsnKeyRule::Refused),
+        _ if let Some(instead) = refusal(key) => DsnKeyRule::Refused(instead),
+        _ if is_server_setting(key) => DsnKeyRule::Setting,
+        _ => DsnKeyRule::Unknown,
     }
+}
+
+/// Whether `key` has the form of a setting of the server, to which pgx sends every key that it does not know. A mistyped
+/// key for TLS or a password is none: ignoring the first would weaken the connection, and the server would log the second.
+fn is_server_setting(key: &str) -> bool {
+    const SINGLE_WORDS: [&str; 7] = [
+        "datestyle",
+        "geqo",
+        "intervalstyle",
+        "jit",
+        "timezone",
+        "xmlbinary",
+        "xmloption",
+    ];
+
+    let key = key.to_ascii_lowercase();
+    let is_name = key
+        .chars()
+        .all(|c| c.is_ascii_alphanumeric() || ['_', '.'].contains(&c));
+    let is_sensitive = ["ssl", "tls", "pass", "pwd", "secret"]
+        .iter()
+        .any(|word| key.contains(word));
+    is_name && !is_sensitive && (key.contains(['_', '.']) || SINGLE_WORDS.contains(&key.as_str()))
 }
 
 /// Returns what to do instead of using an unsupported key.

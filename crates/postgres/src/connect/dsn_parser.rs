@@ -144,8 +144,14 @@ pub(crate) fn write(pairs: &[(String, String)]) -> String {
 
 /// Returns the connection string as a URL without any password; `None` if it cannot be read.
 pub(crate) fn url_without_passwords(text: &str) -> Option<String> {
-    let mut keys: BTreeMap<String, String> = read(text).ok()?.into_iter().collect();
-    keys.retain(|key, _| !key.ends_with("password"));
+    let mut pairs = read(text).ok()?;
+    pairs.retain(|(key, _)| !key.ends_with("password"));
+    Some(url(pairs))
+}
+
+/// Returns a connection string as a URL. A password goes into its query string.
+pub(crate) fn url(pairs: DsnPairs) -> String {
+    let mut keys = BTreeMap::from_iter(pairs);
     let user = keys
         .remove("user")
         .map(|user| encode(&user) + "@")
@@ -168,10 +174,10 @@ pub(crate) fn url_without_passwords(text: &str) -> Option<String> {
         .map(|(key, value)| format!("{}={}", encode(key), encode(value)))
         .collect();
     let mark = if query.is_empty() { "" } else { "?" };
-    Some(format!(
+    format!(
         "postgresql://{user}{server}/{database}{mark}{}",
         query.join("&")
-    ))
+    )
 }
 
 /// Percent-encodes a value for a URL or a form.

@@ -39,6 +39,8 @@ pub struct DestinationDatabase {
     pub is_schema_manual: bool,
     /// Keeps each new claim from warning again.
     pub superuser_warning: Once,
+    /// See `superuser_warning`.
+    pub settings_warning: Once,
     generation: AtomicU64,
     /// For each table, the latest definition from the source that is known to fit the destination's table.
     fitted: Mutex<HashMap<String, Arc<TableDefinition>>>,
@@ -71,6 +73,7 @@ impl DestinationDatabase {
             memory,
             is_schema_manual,
             superuser_warning: Once::new(),
+            settings_warning: Once::new(),
             generation,
             fitted,
             source,

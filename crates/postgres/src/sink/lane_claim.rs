@@ -30,6 +30,7 @@ use crate::lane_writer::owner_fencing::{HOLD, end_sessions};
 use crate::preflight_checks::sink_checks;
 use crate::raw::schema_follower::SchemaCopyingDestination;
 use crate::session::{QueryParameters, TypedQueries as _};
+use crate::sql_name::quoted;
 
 /// Takes the lock that serializes the claims of pipeline `$1`.
 pub(super) const LOCK: &str = "select pg_advisory_xact_lock(hashtext('driftless'), hashtext($1))";
@@ -53,7 +54,14 @@ pub(crate) async fn claim(
         ..
     } = raise_epoch(&session, destination.layout, claim).await?;
     tracing::debug!(pipeline = %claim.pipeline, lane = claim.lane, epoch = record.epoch, "claimed");
-    warn_about_settings(&session, destination.layout, destination.has_secrets);
+    destination.settings_warning.call_once(|| {
+        warn_about_settings(
+            &session,
+            &destination.endpoint.info().user,
+            destination.layout,
+            destination.has_secrets,
+        )
+    });
     if !destination.has_secrets
         && let Some(found) = sink_checks::superuser(&session.client).await?
     {
@@ -66,7 +74,12 @@ pub(crate) async fn claim(
 }
 
 /// Logs a warning if driftless' database role may not change server settings that driftless needs.
-fn warn_about_settings(session: &DestinationSession, layout: DataLayout, is_teleports: bool) {
+fn warn_about_settings(
+    session: &DestinationSession,
+    role: &str,
+    layout: DataLayout,
+    is_teleports: bool,
+) {
     // Skip `log_parameter_max_length` here: the check of `logs_parameters` below covers it.
     let settings = session
         .refused
@@ -75,17 +88,24 @@ fn warn_about_settings(session: &DestinationSession, layout: DataLayout, is_tele
     let (triggers, log): (Vec<&str>, Vec<&str>) =
         settings.partition(|name| **name == "session_replication_role");
     // Teleport's tables have neither.
+    let grant = |settings: &[&str]| {
+        format!(
+            "as a superuser: grant set on parameter {} to {}",
+            settings.join(", "),
+            quoted(role)
+        )
+    };
     if !triggers.is_empty() && !is_teleports {
         tracing::warn!(
+            fix = grant(&triggers),
             "the destination's role may not set session_replication_role: triggers may fire, and foreign keys may \
              refuse rows"
         );
     }
     if !log.is_empty() {
         tracing::warn!(
-            settings = log.join(", "),
-            "the destination's role may not change these settings: the server's log may show the values of a statement \
-             that fails"
+            fix = grant(&log),
+            "if a statement fails, the destination's server may log its values, because the role may not turn that off"
         );
     }
     if session.logs_parameters && !(layout == DataLayout::Cluster && session.temporaries) {

@@ -20,7 +20,8 @@ pub(crate) struct ResourceKind {
     pub class: Option<ItemClass>,
     /// Its name in `tctl`, if its items are resources.
     pub name: Option<&'static str>,
-    /// The rest of a resource's key, in which `*` stands for the resource's own name.
+    /// The rest of a resource's key, in which `*` stands for the resource's own name. `SCOPE`, `HOST` and `SUBKIND` stand
+    /// for one component each.
     pattern: &'static str,
     pub secret: SecretContent,
     pub access: Option<AccessEffect>,
@@ -35,6 +36,8 @@ pub(crate) struct ResourceKind {
     is_derived: bool,
     /// Set if `tctl create -f` takes it as it is stored.
     pub stage: Option<CreationOrder>,
+    /// Whether `tctl create -f` fails if the resource exists.
+    pub is_never_overwritten: bool,
 }
 
 /// The order in which resources must be created, because later ones refer to earlier ones.
@@ -78,6 +81,10 @@ pub(crate) struct ResourceKey<'k> {
     pub kind_name: &'static str,
     /// `None` if a cluster has only one of its kind.
     pub name: Option<&'k str>,
+    /// Its scope, such as `/staging`.
+    pub scope: Option<String>,
+    /// Set if the key ends in the resource's sub-kind.
+    sub_kind: Option<&'k str>,
 }
 
 pub(crate) const USERS: &str = "/web/users/";
@@ -85,6 +92,7 @@ pub(crate) const USERS: &str = "/web/users/";
 /// All kinds, by their prefixes. After a change of a class, raise [`crate::filter::item_classes::VERSION`].
 pub(crate) const KINDS: &[ResourceKind] = &[
     at(".flags/").class(ItemClass::Migrations),
+    at(".locks/").class(ItemClass::Presence),
     at("/access_graph_ssh_authorized_keys/").derived(),
     at("/access_graph_ssh_private_keys/").derived(),
     at("/access_list/")
@@ -123,7 +131,8 @@ pub(crate) const KINDS: &[ResourceKind] = &[
     at("/alert-ack/").derived(),
     at("/appServers/")
         .class(ItemClass::Presence)
-        .named("app_server", "default/*"),
+        .named("app_server", "default/HOST/*")
+        .created(CreationOrder::Dependent),
     at("/app_auth_config/")
         .named("app_auth_config", "*")
         .public(),
@@ -148,7 +157,7 @@ pub(crate) const KINDS: &[ResourceKind] = &[
         .named("auth_server", "*")
         .public(),
     at("/auto_update_agent_report/")
-        .class(ItemClass::Updates)
+        .class(ItemClass::Presence)
         .named("autoupdate_agent_report", "*")
         .public()
         .derived(),
@@ -158,7 +167,7 @@ pub(crate) const KINDS: &[ResourceKind] = &[
         .public()
         .derived(),
     at("/auto_update_bot_instance_report/")
-        .class(ItemClass::Updates)
+        .class(ItemClass::Presence)
         .named("autoupdate_bot_instance_report", "*")
         .public()
         .derived(),
@@ -176,6 +185,13 @@ pub(crate) const KINDS: &[ResourceKind] = &[
         .named("backend_info", "backend-info")
         .public()
         .derived(),
+    at("/beams/").named("beam", "*").derived(),
+    at("/beams_alias/").derived(),
+    at("/beams_config/")
+        .named("beams_config", "beams-config")
+        .public()
+        .created(CreationOrder::Dependent),
+    at("/botInstanceActivityReports/").derived(),
     at("/bot_instance/")
         .class(ItemClass::Bots)
         .named("bot_instance", "*")
@@ -185,8 +201,14 @@ pub(crate) const KINDS: &[ResourceKind] = &[
     at("/cert_authority_overrides/")
         .named("cert_authority_override", "cluster/*")
         .public(),
+    at("/cert_authority_overrides/csr_req/").derived(),
+    at("/classifiers/").named("classifier", "*").public(),
     at("/cluster-alerts/").derived(),
     at("/cluster_configuration/").class(ItemClass::Cluster),
+    at("/cluster_configuration/access_graph_settings")
+        .named("access_graph_settings", "")
+        .public()
+        .created(CreationOrder::Dependent),
     at("/cluster_configuration/audit").named("cluster_audit_config", ""),
     at("/cluster_configuration/maintenance")
         .class(ItemClass::Updates)
@@ -236,18 +258,23 @@ pub(crate) const KINDS: &[ResourceKind] = &[
         .derived(),
     at("/databaseServers/")
         .class(ItemClass::Presence)
-        .named("db_server", "default/*"),
+        .named("db_server", "default/HOST/*"),
     at("/databaseService/").class(ItemClass::Presence),
     at("/db/")
         .class(ItemClass::Resources)
         .named("db", "*")
         .created(CreationOrder::Dependent),
+    at("/delegation_session/")
+        .class(ItemClass::Sessions)
+        .named("delegation_session", "*")
+        .access(AccessEffect::Grants),
     at("/devices/").class(ItemClass::Devices),
     at("/devices/byTag/").derived(),
     at("/devices/by_user/")
         .derived()
         .personal(PersonalNames::Whole),
     at("/devices/collected_data/").derived(),
+    at("/devices/enroll_pairing/").derived(),
     at("/devices/id/")
         .named("device", "*")
         .public()
@@ -276,6 +303,8 @@ pub(crate) const KINDS: &[ResourceKind] = &[
         .public()
         .created(CreationOrder::Dependent),
     at("/hostuser_interaction_time").class(ItemClass::Presence),
+    at("/identitySecurityReports/").derived(),
+    at("/identitySecuritySummariesGeneratedReports/").derived(),
     at("/identity_center/account_assignments/")
         .named("aws_ic_account_assignment", "*")
         .public()
@@ -309,10 +338,11 @@ pub(crate) const KINDS: &[ResourceKind] = &[
         .class(ItemClass::Integrations)
         .named("integration", "*")
         .created(CreationOrder::Base),
+    at("/k8s_waiting_container/").class(ItemClass::Presence),
     at("/key_attestations/").derived(),
     at("/kubeServers/")
         .class(ItemClass::Presence)
-        .named("kube_server", "*"),
+        .named("kube_server", "HOST/*"),
     at("/kubeServices/").class(ItemClass::Presence),
     at("/kubernetes/")
         .class(ItemClass::Resources)
@@ -321,7 +351,9 @@ pub(crate) const KINDS: &[ResourceKind] = &[
     at("/linux_desktop/")
         .class(ItemClass::Resources)
         .named("linux_desktop", "*")
-        .public(),
+        .public()
+        .created(CreationOrder::Dependent)
+        .never_overwritten(),
     at("/locks/")
         .class(ItemClass::Locks)
         .named("lock", "*")
@@ -383,8 +415,13 @@ pub(crate) const KINDS: &[ResourceKind] = &[
         .named("remote_cluster", "*")
         .public()
         .derived(),
+    at("/resourcePresenceReports/").derived(),
     at("/restrictions/network")
         .named("network_restrictions", "")
+        .public()
+        .created(CreationOrder::Dependent),
+    at("/retrieval_model/")
+        .named("retrieval_model", "retrieval-model")
         .public()
         .created(CreationOrder::Dependent),
     at("/reverseTunnels/").class(ItemClass::Clusters).derived(),
@@ -400,46 +437,61 @@ pub(crate) const KINDS: &[ResourceKind] = &[
         .guarded("service_providers")
         .created(CreationOrder::Dependent),
     at("/scoped/access_list/")
-        .named("access_list", "*")
+        .named("access_list", "SCOPE/*")
         .public()
-        .guarded("access_lists"),
+        .guarded("access_lists")
+        .created(CreationOrder::Dependent),
     at("/scoped/access_list_member/")
-        .named("access_list_member", "*")
+        .named("access_list_member", "SCOPE/*")
         .public()
         .child_of("access_list")
         .access(AccessEffect::Grants),
     at("/scoped/access_list_review/")
-        .named("access_list_review", "*")
+        .named("access_list_review", "SCOPE/*")
         .public()
         .child_of("access_list"),
+    at("/scoped/appServers/")
+        .class(ItemClass::Presence)
+        .named("app_server", "SCOPE/HOST/*"),
     at("/scoped/applications/")
         .class(ItemClass::Resources)
-        .named("app", "*"),
+        .named("app", "SCOPE/*")
+        .created(CreationOrder::Dependent),
     at("/scoped/bot_instance/")
         .class(ItemClass::Bots)
-        .named("bot_instance", "*")
+        .named("bot_instance", "SCOPE/*")
         .public()
         .child_of("bot")
         .derived(),
     at("/scoped/integrations/")
         .class(ItemClass::Integrations)
-        .named("integration", "*"),
+        .named("integration", "SCOPE/*")
+        .created(CreationOrder::Base),
+    at("/scoped/kubeServers/")
+        .class(ItemClass::Presence)
+        .named("kube_server", "SCOPE/HOST/*"),
     at("/scoped/kubernetes/")
         .class(ItemClass::Resources)
-        .named("kube_cluster", "*"),
+        .named("kube_cluster", "SCOPE/*")
+        .created(CreationOrder::Dependent),
+    at("/scoped/nodes/")
+        .class(ItemClass::Presence)
+        .named("node", "SCOPE/*")
+        .public()
+        .created(CreationOrder::Dependent),
     at("/scoped/scoped_role/")
-        .named("scoped_role", "*")
+        .named("scoped_role", "SCOPE/*")
         .public()
         .guarded("scoped_roles")
         .created(CreationOrder::Base),
     at("/scoped/scoped_role_assignment/")
-        .named("scoped_role_assignment", "*")
+        .named("scoped_role_assignment", "SCOPE/*/SUBKIND")
         .public()
         .access(AccessEffect::Grants)
         .created(CreationOrder::Dependent),
     at("/scoped/workload_identity/")
         .class(ItemClass::Bots)
-        .named("workload_identity", "*")
+        .named("workload_identity", "SCOPE/*")
         .public()
         .access(AccessEffect::Grants)
         .created(CreationOrder::Dependent),
@@ -459,9 +511,10 @@ pub(crate) const KINDS: &[ResourceKind] = &[
         .personal(PersonalNames::Whole),
     at("/scoped_token/")
         .class(ItemClass::Tokens)
-        .named("scoped_token", "*")
+        .named("scoped_token", "SCOPE/*")
         .with_secret_name()
-        .access(AccessEffect::Grants),
+        .access(AccessEffect::Grants)
+        .created(CreationOrder::Dependent),
     at("/security_report/audit_query/")
         .named("audit_query", "*")
         .public()
@@ -473,7 +526,15 @@ pub(crate) const KINDS: &[ResourceKind] = &[
         .created(CreationOrder::Dependent),
     at("/security_report/state/").derived(),
     at("/semaphores/").class(ItemClass::Presence),
-    at("/serverInfos/").class(ItemClass::Presence),
+    at("/serverInfos/")
+        .class(ItemClass::Presence)
+        .named("server_info", "*")
+        .public()
+        .created(CreationOrder::Dependent),
+    at("/serverInfos/cloudLabels/")
+        .named("server_info", "*")
+        .public()
+        .created(CreationOrder::Dependent),
     at("/session_tracker/").class(ItemClass::Presence),
     at("/sigstore_policy/")
         .named("sigstore_policy", "*")
@@ -484,7 +545,8 @@ pub(crate) const KINDS: &[ResourceKind] = &[
         .named("spiffe_federation", "*")
         .public()
         .access(AccessEffect::Grants)
-        .created(CreationOrder::Dependent),
+        .created(CreationOrder::Dependent)
+        .never_overwritten(),
     at("/stable_unix_users/"),
     at("/static_host_user/")
         .class(ItemClass::Resources)
@@ -505,6 +567,7 @@ pub(crate) const KINDS: &[ResourceKind] = &[
         .guarded("trusted_clusters")
         .created(CreationOrder::Dependent),
     at("/tunnelConnections/").class(ItemClass::Presence),
+    at("/userActivityReports/").derived(),
     at("/user_group/")
         .named("user_group", "*")
         .public()
@@ -564,7 +627,7 @@ pub(crate) const KINDS: &[ResourceKind] = &[
     at("/webauthn/users/").class(ItemClass::Mfa).derived(),
     at("/windowsDesktop/")
         .class(ItemClass::Resources)
-        .named("windows_desktop", "*")
+        .named("windows_desktop", "HOST/*")
         .public()
         .created(CreationOrder::Dependent),
     at("/windowsDesktopServices/").class(ItemClass::Presence),
@@ -608,7 +671,7 @@ static BY_PREFIX: LazyLock<PrefixMap<&ResourceKind>> = LazyLock::new(|| {
     )
 });
 
-/// Whether Teleport makes the item under `key` by itself. A node may have been registered by hand.
+/// Whether Teleport makes the item under `key` by itself. Of the kinds that announce themselves, people can create some, too.
 pub(crate) fn is_derived(key: &[u8]) -> bool {
     let is_transient = item_classes::of(key).is_some_and(|known| {
         matches!(
@@ -617,16 +680,23 @@ pub(crate) fn is_derived(key: &[u8]) -> bool {
         )
     });
     BY_PREFIX.of(key).any(|(_, kind)| kind.is_derived)
-        || (is_transient && resource_at(key).is_none_or(|found| found.kind_name != "node"))
+        || (is_transient && resource_at(key).is_none_or(|found| found.kind.stage.is_none()))
 }
 
 impl<'k> ResourceKey<'k> {
-    /// Returns the name of its parent. That of a scoped resource begins with the scope.
+    /// Returns the name of its parent, without the scope.
     pub(crate) fn parent_name(&self) -> Option<&'k str> {
-        let name = self.kind.parent.and(self.name)?;
-        let scopes = usize::from(self.kind.prefix.starts_with("/scoped/"));
-        let (end, _) = name.match_indices('/').nth(scopes)?;
-        Some(&name[..end])
+        Some(self.kind.parent.and(self.name)?.split_once('/')?.0)
+    }
+
+    /// Returns the arguments with which `tctl` names a resource in this one's scope: `role/dev`, or
+    /// `scoped_role /staging::dev`.
+    pub(crate) fn qualify(&self, kind: &str, name: &str) -> String {
+        match (&self.scope, self.sub_kind) {
+            (Some(scope), Some(sub_kind)) => format!("{kind}/{sub_kind} {scope}::{name}"),
+            (Some(scope), None) => format!("{kind} {scope}::{name}"),
+            (None, _) => format!("{kind}/{name}"),
+        }
     }
 }
 
@@ -645,19 +715,68 @@ pub(crate) fn resource_at(key: &[u8]) -> Option<ResourceKey<'_>> {
     BY_PREFIX.of(key.as_bytes()).find_map(|(_, &kind)| {
         let kind_name = kind.name?;
         let rest = key.strip_prefix(kind.prefix)?;
-        let name = match kind.pattern.split_once('*') {
-            Some((before, after)) => Some(rest.strip_prefix(before)?.strip_suffix(after)?),
-            None if rest == kind.pattern => None,
+        let (scope, name) = match kind.pattern.split_once('*') {
+            Some((before, after)) => {
+                let (scope, name) = name_between(rest, before, after)?;
+                (scope, Some(name))
+            }
+            None if rest == kind.pattern => (None, None),
             None => return None,
         };
 
         let is_credential = kind.prefix == USERS && name?.contains('/');
+        let sub_kind = match rest.rsplit_once('/') {
+            Some((before, last)) if kind.pattern.ends_with("/SUBKIND") && before.contains('/') => {
+                Some(last)
+            }
+            _ => None,
+        };
         (!is_credential).then_some(ResourceKey {
             kind,
             kind_name,
             name,
+            scope,
+            sub_kind,
         })
     })
+}
+
+/// Returns the scope and the name in the `rest` of a key, whose pattern has the parts `before` and `after` the name. Keys
+/// of earlier versions may lack a component.
+fn name_between<'k>(
+    mut rest: &'k str,
+    before: &str,
+    after: &str,
+) -> Option<(Option<String>, &'k str)> {
+    let mut scope = None;
+    for part in before.split_inclusive('/') {
+        match (part, rest.split_once('/')) {
+            ("SCOPE/", Some((first, others))) => {
+                scope = Some(decode_scope(first).unwrap_or_else(|| first.to_owned()));
+                rest = others;
+            }
+            ("HOST/", Some((_, others))) => rest = others,
+            ("SCOPE/" | "HOST/", _) => {}
+            _ => rest = rest.strip_prefix(part)?,
+        }
+    }
+    let name = match (after, rest.rsplit_once('/')) {
+        ("/SUBKIND", Some((name, _))) => name,
+        ("/SUBKIND", None) => rest,
+        _ => rest.strip_suffix(after)?,
+    };
+    Some((scope, name))
+}
+
+/// Reads a scope in a key: the hexadecimal digits of a tuple in the encoding of `rsc.io/ordered`. The tuple has the number
+/// 1, and then the scope's segments. See Teleport's `lib/scopes/encoding.go`.
+pub(crate) fn decode_scope(digits: &str) -> Option<String> {
+    let bytes = hex::decode(digits.strip_prefix("3001")?).ok()?;
+    let segments = str::from_utf8(&bytes).ok()?.split_terminator("\0\0");
+    let segments: Option<Vec<_>> = segments
+        .map(|segment| segment.strip_prefix('\x01'))
+        .collect();
+    Some(format!("/{}", segments?.join("/")))
 }
 
 /// Returns the key of the user `name`.
@@ -688,6 +807,7 @@ const fn at(prefix: &'static str) -> ResourceKind {
         is_vital: false,
         is_derived: false,
         stage: None,
+        is_never_overwritten: false,
     }
 }
 
@@ -740,6 +860,11 @@ impl ResourceKind {
 
     const fn created(mut self, stage: CreationOrder) -> Self {
         self.stage = Some(stage);
+        self
+    }
+
+    const fn never_overwritten(mut self) -> Self {
+        self.is_never_overwritten = true;
         self
     }
 

@@ -68,6 +68,8 @@ impl FilterProfile {
             // Teleport stores a user's credentials beside the user. Old versions stored them in this field, so it is
             // removed.
             (Self::TestCluster, ItemClass::Users) => Some(&["spec", "local_auth"]),
+            // The settings of recordings have production's public keys there.
+            (Self::TestCluster, ItemClass::Settings) => Some(&["status"]),
             _ => None,
         }
     }
@@ -537,7 +539,7 @@ mod tests {
                 "not \"/a/\"",
                 "with \"/custom/\"",
                 "no presence",
-                "classes 2",
+                "classes 3",
                 "value of \"/v/\" 86b6c060-673a-5dfb-a533-8247959f432b",
                 "field 1 of \"/f/\" [\"x\"] 996ad860-2a9a-504f-8861-aeafd0b2ae29",
                 "field 2 of \"/f/\" [\"y\"] removed",

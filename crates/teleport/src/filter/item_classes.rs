@@ -13,7 +13,7 @@ use super::prefix_map::PrefixMap;
 use crate::catalog::{KINDS, OF_USERS, USERS};
 
 /// Version of the catalog's classes. Raise it with each edit: that changes which keys the rules on classes select.
-pub const VERSION: u32 = 2;
+pub const VERSION: u32 = 3;
 
 /// The kind of a Teleport item, such as a role or a token. The item's key determines it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]

@@ -82,12 +82,7 @@ fn content(is_named: bool, parent: &str, field: &str) -> StringContentKind {
         ("labels", _) if field.starts_with("teleport.internal/bot") => StringContentKind::Other,
         ("metadata" | "spec", "name") | ("labels", _) if is_named => StringContentKind::Name,
         ("user" | "owners" | "access_list" | "reviewer" | "requester", "name")
-        | (_, "participants" | "host_user" | "title")
-        | (
-            _,
-            "user" | "users" | "username" | "user_id" | "teleport_user" | "identity" | "owner"
-            | "email",
-        )
+        | (_, "participants" | "title" | "user_id" | "identity" | "owner" | "email")
         | (
             _,
             "author"
@@ -97,26 +92,30 @@ fn content(is_named: bool, parent: &str, field: &str) -> StringContentKind {
             | "added_by"
             | "removed_members",
         )
-        | (
-            _,
-            "login"
-            | "logins"
-            | "login_hint"
-            | "db_users"
-            | "kubernetes_users"
-            | "windows_desktop_logins",
-        )
+        | (_, "login_hint" | "gcp_service_accounts" | "azure_identities")
         | (_, "access_list" | "member_of" | "owner_of") => StringContentKind::Name,
         (
             _,
             "description" | "message" | "locked_message" | "notes" | "reason" | "request_reason"
-            | "resolve_reason",
+            | "resolve_reason" | "prompt",
         ) => StringContentKind::Prose,
+        _ if names_accounts(field) => StringContentKind::Name,
         (_, "where" | "filter" | "condition") => StringContentKind::Predicate,
         _ if field.ends_with("expression") => StringContentKind::Predicate,
         _ if parent.ends_with("labels") => StringContentKind::Label,
         _ => StringContentKind::Other,
     }
+}
+
+/// Whether the last word of a field's name is "login" or "user", as in `linux_desktop_logins` or `dbUsers`.
+fn names_accounts(field: &str) -> bool {
+    let start = field
+        .rfind(|c: char| c == '_' || c.is_ascii_uppercase())
+        .unwrap_or(0);
+    let word = field[start..].trim_start_matches('_').trim_end_matches('s');
+    ["login", "user", "username"]
+        .iter()
+        .any(|known| word.eq_ignore_ascii_case(known))
 }
 
 /// Makes pseudonyms with a secret key. They cannot be reversed, so no source can be asked for an item by its new key.

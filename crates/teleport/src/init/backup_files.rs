@@ -11,8 +11,8 @@ use crate::init::store_uri::decode;
 pub struct InitBackupOptions<'a> {
     /// The bucket or folder.
     pub uri: &'a str,
-    /// The age recipient.
-    pub recipient: &'a str,
+    /// The age recipients.
+    pub recipients: &'a [String],
 }
 
 /// The keys whose paths Teleport writes or runs.

@@ -38,8 +38,7 @@ pub(crate) struct TeleportChartValues {
 impl ClusterStores {
     /// Reads a `teleport.yaml` or Helm values. If `format` is given, the text must have that format.
     pub(crate) fn parse(file: &str, text: &str, format: Option<ClusterFileFormat>) -> Result<Self> {
-        let top = OrderedYamlMap::of(&yaml_tree::parse(file, without_empty_end(text))?.value)
-            .unwrap_or_default();
+        let top = OrderedYamlMap::of(&yaml_tree::parse(file, text)?.value).unwrap_or_default();
         let (values, wrapper) = helm_values::values(&top).unzip();
         let is_values = values.is_some();
         let is_config = !is_values && (top.has("teleport") || top.has("auth_service"));

@@ -9,6 +9,7 @@ use super::store_description::ACTIVE_ACTIVE;
 use crate::init::cluster_stores::ClusterStores;
 use crate::init::ordered_yaml_map::OrderedYamlMap;
 use crate::init::store_description::{ClusterDataKind, NEW_TABLE, RETENTION, StoreDescription};
+use crate::init::store_uri::StoreUri;
 use crate::init::{InitRequest, other_region};
 
 /// The value of `--standby`.
@@ -24,11 +25,15 @@ pub(super) struct ConfigPlan {
     /// The stores that have a backup and no replica.
     pub(super) backed_up: Vec<BackupOnlyPipeline>,
     has_backup: bool,
+    /// Whether any option names a destination.
+    wants_replica: bool,
     pub(super) pipelines: Vec<PlannedPipeline>,
     /// One sentence for each store that no pipeline copies.
     pub(super) not_copied: Vec<String>,
     /// The value of `--standby`, if it is a region.
     region: Option<String>,
+    /// The URIs of `--to-audit` that name Athena.
+    pub(super) athena: Vec<StoreUri>,
 }
 
 /// A pipeline without a destination.
@@ -119,6 +124,12 @@ impl ConfigPlan {
         let mut plan = Self {
             region,
             has_backup: request.backup.is_some(),
+            wants_replica: request
+                .standby
+                .or(request.to_state)
+                .or(request.to_recordings)
+                .is_some()
+                || !request.to_audit.is_empty(),
             ..Self::default()
         };
 
@@ -142,13 +153,53 @@ impl ConfigPlan {
             &cluster.state,
             state,
         );
-        if plan.has_backup
-            && let StoreDescription::Unsupported(name) = &cluster.state
-        {
+        if let StoreDescription::Unsupported(name) = &cluster.state {
+            if !ACTIVE_ACTIVE.contains(&name.as_str()) {
+                return Err(Error::config(format!(
+                    "cannot protect this cluster: its `storage.type` is {name}, and driftless reads only dynamodb, etcd, \
+                     firestore, postgresql and sqlite"
+                )));
+            }
+            if plan.has_backup {
+                return Err(Error::config(format!(
+                    "cannot use `--backup-to`: driftless cannot read {name}"
+                )));
+            }
+        } else if request.standby.is_some() && plan.pipelines.is_empty() && !plan.has_backup {
+            // A replica of the events and recordings alone brings no cluster back.
             return Err(Error::config(format!(
-                "cannot use `--backup-to`: driftless cannot read {name}"
+                "cannot write a configuration: {}",
+                plan.not_copied.join("; ")
             )));
         }
+
+        // With SQLite, driftless runs in the auth server's pod. Otherwise it has a pod of its own.
+        let is_apart =
+            cluster.chart.is_some() && !matches!(cluster.state, StoreDescription::Sqlite(_));
+        let mut reachable = |store: &StoreDescription,
+                             part: ClusterDataKind,
+                             is_asked_for: bool| {
+            let is_folder = matches!(store, StoreDescription::Files(_))
+                || matches!(store, StoreDescription::Objects(uri) if uri.scheme == "file");
+            let is_reachable = is_asked_for || !(is_apart && is_folder);
+            if !is_reachable {
+                plan.not_copied.push(format!(
+                    "not copied: {part} in {}, because only the auth server's pod has that folder; store them outside the \
+                     pod, or run driftless as its sidecar and add `{}`",
+                    store.name(),
+                    part.option()
+                ));
+            }
+            is_reachable
+        };
+        let mut logs_to_copy = cluster.audit.clone();
+        logs_to_copy
+            .retain(|log| reachable(log, ClusterDataKind::Audit, !request.to_audit.is_empty()));
+        let copies_recordings = reachable(
+            &cluster.recordings,
+            ClusterDataKind::Recordings,
+            request.to_recordings.is_some(),
+        );
 
         let audit = request
             .to_audit
@@ -167,20 +218,25 @@ impl ConfigPlan {
                 ),
                 _ => log.clone(),
             });
-        plan.add_audit(&cluster.audit, audit, logs.collect())?;
+        plan.add_audit(&logs_to_copy, audit, logs.collect())?;
 
         let recordings = request
             .to_recordings
             .map(|uri| option(ClusterDataKind::Recordings, uri))
             .transpose()?;
+        let recordings = recordings
+            .map(|dst| with_project(dst, &cluster.recordings))
+            .transpose()?;
         let recordings = recordings.or(standby.map(|standby| standby.recordings.clone()));
-        plan.add(
-            "recordings",
-            ClusterDataKind::Recordings,
-            "recordings",
-            &cluster.recordings,
-            recordings,
-        );
+        if copies_recordings {
+            plan.add(
+                "recordings",
+                ClusterDataKind::Recordings,
+                "recordings",
+                &cluster.recordings,
+                recordings,
+            );
+        }
 
         plan.pipelines
             .iter()
@@ -232,9 +288,15 @@ impl ConfigPlan {
             Some(StoreDescription::Athena {
                 events,
                 large_events,
+                ..
             }) => [Some(events.clone()), large_events.clone()],
             _ => [None, None],
         };
+        if let Some(StoreDescription::Athena { uri, .. }) = dst
+            && uri.scheme == "athena"
+        {
+            self.athena.push(StoreUri::clone(uri));
+        }
         let layouts = self.pipelines.iter().map(|one| one.layout);
         let is_first = layouts
             .chain(self.backed_up.iter().map(|one| one.layout))
@@ -331,6 +393,9 @@ impl ConfigPlan {
                     });
                     lack = "only in the backup";
                 }
+                if self.has_backup && !self.wants_replica {
+                    return;
+                }
                 let option = part.option();
                 let forms = forms(layout);
                 self.not_copied.push(format!(
@@ -373,6 +438,23 @@ pub(super) fn from_option(
         (store, _) => Ok(store),
     });
     store.map_err(|error| error.during(format!("read `{}`", part.option())))
+}
+
+/// Gives a bucket at Google the project of the cluster's own bucket, unless it names one.
+fn with_project(dst: StoreDescription, src: &StoreDescription) -> Result<StoreDescription> {
+    let project = match src {
+        StoreDescription::Objects(uri) => uri.parameters().str("projectID").map(str::to_owned),
+        _ => None,
+    };
+    match (dst, project) {
+        (StoreDescription::Objects(uri), Some(project)) if uri.lacks_project() => Ok(
+            StoreDescription::Objects(uri.with("projectID", Some(&project))),
+        ),
+        (StoreDescription::Objects(uri), None) if uri.lacks_project() => Err(Error::config(
+            "cannot use `--to-recordings`: Teleport needs the bucket's project; write gs://BUCKET?projectID=PROJECT",
+        )),
+        (dst, _) => Ok(dst),
+    }
 }
 
 /// Copies the settings for new tables and for retention from `src` to `dst`. Settings that `dst` already has stay.

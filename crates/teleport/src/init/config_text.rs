@@ -200,12 +200,12 @@ fn section(name: &str, keys: &OrderedYamlMap) -> String {
 }
 
 fn backup(
-    InitBackupOptions { uri, recipient }: &InitBackupOptions<'_>,
+    InitBackupOptions { uri, recipients }: &InitBackupOptions<'_>,
     files: &[PathBuf],
 ) -> String {
     let keys = OrderedYamlMap::default()
         .set_text("uri", *uri)
-        .set_texts("recipients", [(*recipient).to_owned()]);
+        .set_texts("recipients", recipients.iter().cloned());
     let keys = keys.set_texts("files", files.iter().map(|file| file.display().to_string()));
     comment(
         "    ",

@@ -19,7 +19,7 @@ const AUTO_SCALING: [(&str, &str); 6] = [
 ];
 
 /// The values that become keys of `auth_service:`.
-const AUTH_SERVICE: [(&str, &str); 12] = [
+const AUTH_SERVICE: [(&str, &str); 14] = [
     ("clusterName", "cluster_name"),
     ("sessionRecording", "session_recording"),
     ("proxyListenerMode", "proxy_listener_mode"),
@@ -44,6 +44,14 @@ const AUTH_SERVICE: [(&str, &str); 12] = [
         "authentication.connectorName",
         "authentication.connector_name",
     ),
+    (
+        "authentication.webauthn.attestationAllowedCas",
+        "authentication.webauthn.attestation_allowed_cas",
+    ),
+    (
+        "authentication.webauthn.attestationDeniedCas",
+        "authentication.webauthn.attestation_denied_cas",
+    ),
 ];
 
 /// Returns the chart's values as its auth servers see them, and the key under which a wrapper chart has them.
@@ -61,7 +69,7 @@ pub(super) fn values(top: &OrderedYamlMap) -> Option<(OrderedYamlMap, Option<&st
     Some((values.merge(auth), wrapper))
 }
 
-/// Returns the keys of `teleport.yaml` that matter in a failover. Of the chart's defaults, it has only the storage's.
+/// Returns the keys of `teleport.yaml` that matter in a failover. They include the chart's defaults.
 pub(super) fn config(values: &OrderedYamlMap) -> Result<OrderedYamlMap> {
     let mode = values
         .text("chartMode")?
@@ -84,15 +92,40 @@ pub(super) fn config(values: &OrderedYamlMap) -> Result<OrderedYamlMap> {
     };
     let mut config = OrderedYamlMap::default().set_at("teleport.storage", storage.into_value());
     for (from, to) in AUTH_SERVICE {
-        let (keys, from) = match from.split_once('.') {
-            Some((section, key)) => (values.section(section)?, key),
-            None => (values.clone(), from),
-        };
-        if let Some((_, value)) = keys.iter().find(|(key, _)| *key == from) {
+        let mut sections = from.split('.');
+        let name = sections.next_back().unwrap_or(from);
+        let keys = sections.try_fold(values.clone(), |keys, section| keys.section(section))?;
+        // The chart leaves out `passwordless: false`.
+        let is_written = keys.get(name).is_some() || name != "passwordless";
+        if let Some((_, value)) = keys.iter().find(|(key, _)| *key == name && is_written) {
             config = config.set_at(&format!("auth_service.{to}"), value.clone());
         }
     }
-    Ok(config.merge(values.section("teleportConfig")?))
+    with_authentication_defaults(config.merge(values.section("teleportConfig")?))
+}
+
+/// The chart always configures authentication, by default with both OTP and WebAuthn.
+fn with_authentication_defaults(config: OrderedYamlMap) -> Result<OrderedYamlMap> {
+    let service = config.section("auth_service")?;
+    let own = service.section("authentication")?;
+    let mut defaults = OrderedYamlMap::default().set_text("type", "local");
+    let mut factors = own.texts("second_factors")?;
+    if own.has("second_factor") {
+        factors = vec![own.str("second_factor").unwrap_or("on").to_owned()];
+    } else if factors.is_empty() {
+        defaults = defaults.set_text("second_factor", "on");
+        factors.push("on".to_owned());
+    }
+    let has_webauthn = factors
+        .iter()
+        .any(|factor| ["webauthn", "on", "optional"].contains(&factor.as_str()));
+    if has_webauthn && let Some(name) = service.str("cluster_name") {
+        defaults = defaults.set_at("webauthn.rp_id", YamlValue::Text(name.to_owned()));
+    }
+    Ok(config.set_at(
+        "auth_service.authentication",
+        defaults.merge(own).into_value(),
+    ))
 }
 
 /// The values in `aws:`, `gcp:` or `azure:`.

@@ -6,6 +6,7 @@
 
 mod backup_files;
 pub(crate) mod cluster_stores;
+mod config_additions;
 mod config_plan;
 mod config_text;
 mod gitops_values;
@@ -28,6 +29,7 @@ use driftless_core::error::{Error, Result};
 use driftless_core::yaml::variable_expansion::read_text;
 
 pub use self::backup_files::InitBackupOptions;
+pub use self::config_additions::{ExtendedConfig, add_to};
 pub use self::config_text::{default_log_of, side_of};
 pub use self::restored_config::{BackedUpTeleportConfig, RestoredStores, below};
 pub use self::store_description::{ACTIVE_ACTIVE, NEW_TABLE};
@@ -62,6 +64,8 @@ pub struct InitRequest<'a> {
     pub backup: Option<InitBackupOptions<'a>>,
     /// The file with the key that encrypts the journals.
     pub journal_key: &'a Path,
+    /// The name of this machine.
+    pub host: &'a str,
 }
 
 /// The only folder to which the packaged service may write.
@@ -73,6 +77,7 @@ pub fn is_for_service(output: Option<&Path>) -> bool {
 }
 
 /// The result of `init`.
+#[derive(Default)]
 pub struct InitOutput {
     /// The configuration.
     pub text: String,
@@ -148,7 +153,7 @@ pub fn configuration(
             &text,
             &cluster,
             &plan,
-            request.gate_image,
+            Some(request),
         )?;
         written
             .warnings

@@ -1,10 +1,13 @@
 //! Writes the standby's `teleport.yaml` or Helm values: the user's own file, with the addresses of the replica.
 
+use std::path::Path;
+
 use driftless_core::error::Result;
 use driftless_core::model::EventRetention;
 use driftless_core::yaml::{yaml_editing, yaml_tree};
 use serde_json::{Value, json};
 
+use super::InitRequest;
 use super::cluster_stores::{ClusterStores, without_empty_end};
 use super::config_plan::ConfigPlan;
 use super::store_description::{
@@ -45,12 +48,13 @@ struct StandbyConfigDraft<'a> {
 }
 
 /// Returns the standby's file, and what the operator must look at. `text` is the `file` that describes `cluster`.
+/// Without a `request`, the result is for a restore, which takes the place of the old machine.
 pub(super) fn write(
     file: &str,
     text: &str,
     cluster: &ClusterStores,
     plan: &ConfigPlan,
-    gate_image: Option<&str>,
+    request: Option<&InitRequest<'_>>,
 ) -> Result<(String, Vec<String>)> {
     let region = plan
         .pipelines
@@ -68,7 +72,10 @@ pub(super) fn write(
         region,
         notes: Vec::new(),
     };
-    draft.chart(gate_image)?;
+    draft.chart(request.and_then(|request| request.gate_image))?;
+    if let Some(request) = request {
+        draft.names(request.host)?;
+    }
     draft.data_dir()?;
     draft.state()?;
     draft.audit()?;
@@ -213,6 +220,22 @@ impl<'a> StandbyConfigDraft<'a> {
         Ok(())
     }
 
+    /// Removes the name of the old machine. Teleport has named the cluster after that, if the file has no `cluster_name`.
+    fn names(&mut self, host: &str) -> Result<()> {
+        let teleport = &self.cluster.config["teleport"];
+        if self.cluster.config["auth_service"]["cluster_name"].is_null() {
+            let data_dir = Path::new(teleport["data_dir"].as_str().unwrap_or("/var/lib/teleport"));
+            let runs_here = self.cluster.chart.is_none() && data_dir.join("host_uuid").exists();
+            match teleport["nodename"].as_str().or(runs_here.then_some(host)) {
+                Some(name) => self.set(&["auth_service", "cluster_name"], &name.into())?,
+                None => self.notes.push(
+                    "add `cluster_name` to its `auth_service`, as `tctl status` prints it".into(),
+                ),
+            }
+        }
+        self.set(&["teleport", "nodename"], &Value::Null)
+    }
+
     /// Teleport finds the old events of its default log only in `log` of its `data_dir`.
     fn data_dir(&mut self) -> Result<()> {
         let Some(folder) = self
@@ -257,7 +280,15 @@ impl<'a> StandbyConfigDraft<'a> {
             .chain(LOGIN)
             .chain(ETCD.into_iter().filter(|key| keys.has(key)))
         {
-            self.set_storage(key, keys.json()[key].take())?;
+            let mut value = keys.json()[key].take();
+            if let (Some(new), Some(old), "conn_string") =
+                (value.as_str(), self.storage(key).as_str(), key)
+            {
+                value = with_pool_settings(StoreUri::parse(new)?, old)
+                    .to_string()
+                    .into();
+            }
+            self.set_storage(key, value)?;
         }
         if kind == "postgresql" && self.storage(FEED).is_string() && !keys.has(FEED) {
             self.notes.push(format!(
@@ -390,6 +421,7 @@ impl<'a> StandbyConfigDraft<'a> {
                 StoreDescription::Athena {
                     events,
                     large_events,
+                    ..
                 },
                 _,
             ) => {
@@ -397,7 +429,7 @@ impl<'a> StandbyConfigDraft<'a> {
                     ("locationS3", Some(events)),
                     ("largeEventsS3", large_events.as_ref()),
                 ];
-                locations.into_iter().fold(old.clone(), |uri, (key, from)| {
+                let uri = locations.into_iter().fold(old.clone(), |uri, (key, from)| {
                     match from.and_then(|from| {
                         self.replica(part, &StoreDescription::Objects(from.clone()))
                     }) {
@@ -406,7 +438,8 @@ impl<'a> StandbyConfigDraft<'a> {
                         }
                         _ => uri,
                     }
-                })
+                });
+                self.complete_athena(uri, &old)
             }
             (_, Some(StoreDescription::DynamoDb(keys))) => {
                 if let Some(retention) = retention {
@@ -434,7 +467,10 @@ impl<'a> StandbyConfigDraft<'a> {
                 retention.into_iter().fold(uri, StoreUri::with_retention)
             }
             (_, Some(StoreDescription::Postgres(keys))) => {
-                let mut uri = StoreUri::parse(keys.str("conn_string").unwrap_or_default())?;
+                let mut uri = with_pool_settings(
+                    StoreUri::parse(keys.str("conn_string").unwrap_or_default())?,
+                    text,
+                );
                 uri.fragment.clone_from(&old.fragment);
                 let uri = LOGIN
                     .into_iter()
@@ -455,6 +491,39 @@ impl<'a> StandbyConfigDraft<'a> {
             new
         }
         .to_string())
+    }
+
+    /// Gives the Athena `uri` of the standby the rest of the address in `--to-audit`. If that has no bucket for the results
+    /// of queries, derives one in the new region.
+    fn complete_athena(&mut self, mut uri: StoreUri, old: &StoreUri) -> StoreUri {
+        const RESULTS: &str = "queryResultsS3";
+        let parameter = |uri: &StoreUri, key| uri.parameters().str(key).map(str::to_owned);
+        let location = |uri: &StoreUri| parameter(uri, "locationS3");
+        if location(&uri) == location(old) {
+            return uri;
+        }
+
+        if let Some(named) = self
+            .plan
+            .athena
+            .iter()
+            .find(|one| location(one) == location(&uri))
+        {
+            uri.host.clone_from(&named.host);
+            for (key, _) in named.parameters().iter() {
+                uri = uri.with(key, named.parameters().str(key));
+            }
+        }
+        if let (Some(results), Some(region)) = (parameter(old, RESULTS), &self.region)
+            && parameter(&uri, RESULTS).as_ref() == Some(&results)
+            && self.cluster.region.as_ref() != Some(region)
+            && let Ok(mut bucket) = StoreUri::parse(&results)
+        {
+            bucket.host = format!("{}-{region}", bucket.host);
+            self.notes.push(format!("Athena writes the results of its queries to {bucket}; create that bucket in {region}"));
+            uri = uri.with(RESULTS, Some(&bucket.to_string()));
+        }
+        uri
     }
 
     /// Changes the region, and notes what else belongs to the old region or machine.
@@ -501,4 +570,20 @@ impl<'a> StandbyConfigDraft<'a> {
         }
         Ok(())
     }
+}
+
+/// Gives the connection string `new` the settings of the pool in the `old` one, such as `pool_max_conns`.
+fn with_pool_settings(new: StoreUri, old: &str) -> StoreUri {
+    let without_fragment = old.split('#').next().unwrap_or_default();
+    let pairs = without_fragment
+        .split([' ', '?', '&'])
+        .filter_map(|pair| pair.split_once('='));
+    pairs
+        .filter(|(key, _)| key.starts_with("pool_"))
+        .fold(new, |uri, (key, value)| {
+            if uri.parameters().has(key) {
+                return uri;
+            }
+            uri.with(key, Some(value.trim_matches('\'')))
+        })
 }

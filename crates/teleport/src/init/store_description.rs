@@ -81,6 +81,8 @@ pub(crate) enum StoreDescription {
     Athena {
         events: StoreUri,
         large_events: Option<StoreUri>,
+        /// All of its address.
+        uri: Box<StoreUri>,
     },
     /// A store that driftless cannot copy, with its type or scheme.
     Unsupported(String),
@@ -151,6 +153,7 @@ impl StoreDescription {
                 Self::Athena {
                     events,
                     large_events: bucket("largeEventsS3").transpose()?,
+                    uri: Box::new(uri.clone()),
                 }
             }
             (ClusterDataKind::Audit, "file") => {
@@ -160,8 +163,9 @@ impl StoreDescription {
                 Self::Objects(with_region(uri, storage.str("region")))
             }
             (ClusterDataKind::Audit, "s3") => Self::Athena {
-                events: with_region(uri, storage.str("region")),
+                events: with_region(uri.clone(), storage.str("region")),
                 large_events: None,
+                uri: Box::new(uri),
             },
             _ => Self::Unsupported(uri.scheme),
         })
@@ -246,7 +250,12 @@ impl StoreDescription {
                 let place = format!(
                     "{}{}#{}",
                     uri.host,
-                    uri.path.trim_end_matches('/'),
+                    // Teleport ignores the path of a bucket at Google.
+                    if uri.scheme == "gs" {
+                        ""
+                    } else {
+                        uri.path.trim_end_matches('/')
+                    },
                     uri.fragment
                 );
                 [

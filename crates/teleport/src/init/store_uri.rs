@@ -73,6 +73,11 @@ impl StoreUri {
         pairs(&self.query)
     }
 
+    /// Whether this is a bucket at Google without the project, which Teleport insists on.
+    pub(crate) fn lacks_project(&self) -> bool {
+        self.scheme == "gs" && self.parameters().get("projectID").is_none()
+    }
+
     /// Returns the decoded options after the `#`.
     pub(crate) fn options(&self) -> OrderedYamlMap {
         pairs(&self.fragment)

@@ -36,6 +36,7 @@ fn try_init(cluster: &str, to: &str, options: &[(&str, &str)]) -> Result<InitOut
     };
     let to_audit: Vec<String> = values("audit").map(str::to_owned).collect();
     let request = InitRequest {
+        host: "auth-1",
         backup: None,
         journal_key: Path::new("/keys/journal.key"),
         input: (ClusterFileFormat::HelmValues, Path::new("in\nput")),

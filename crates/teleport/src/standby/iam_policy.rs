@@ -37,33 +37,34 @@ impl StandbyCluster {
             statement["Condition"] = json!({"StringLike": {key: value}});
             statement
         };
-        let of_keys = [
-            "Decrypt",
-            "DescribeKey",
-            "GetPublicKey",
-            "ReplicateKey",
-            "ScheduleKeyDeletion",
-            "Sign",
-            "UpdatePrimaryRegion",
-        ];
-        vec![
-            only(
-                allow("kms", &of_keys, "arn:*:kms:*:*:key/*"),
-                "aws:ResourceTag/TeleportCluster",
-                name,
-            ),
-            only(
-                allow("kms", &["CreateKey", "TagResource"], "*"),
-                "aws:RequestTag/TeleportCluster",
-                name,
-            ),
-            only(
-                allow("iam", &["CreateServiceLinkedRole"], "*"),
-                "iam:AWSServiceName",
-                "mrk.kms.amazonaws.com",
-            ),
-            allow("kms", &["ListKeys", "ListResourceTags"], "*"),
-        ]
+        let mut all = Vec::new();
+        // Teleport gives the first tag to keys that sign, and the second to the keys of recordings.
+        for (tag, usage) in [
+            ("TeleportCluster", "Sign"),
+            ("TeleportClusterEncryption", "Decrypt"),
+        ] {
+            let mut actions = vec![
+                usage,
+                "DescribeKey",
+                "GetPublicKey",
+                "ReplicateKey",
+                "ScheduleKeyDeletion",
+                "UpdatePrimaryRegion",
+            ];
+            // The replica of any key gets the first tag.
+            actions.extend((usage == "Sign").then_some("Decrypt"));
+            let of_keys = allow("kms", &actions, "arn:*:kms:*:*:key/*");
+            all.push(only(of_keys, &format!("aws:ResourceTag/{tag}"), name));
+            let of_new_keys = allow("kms", &["CreateKey", "TagResource"], "*");
+            all.push(only(of_new_keys, &format!("aws:RequestTag/{tag}"), name));
+        }
+        all.push(only(
+            allow("iam", &["CreateServiceLinkedRole"], "*"),
+            "iam:AWSServiceName",
+            "mrk.kms.amazonaws.com",
+        ));
+        all.push(allow("kms", &["ListKeys", "ListResourceTags"], "*"));
+        all
     }
 }
 
@@ -117,7 +118,7 @@ fn athena(uri: &StoreUri) -> Vec<Value> {
         ));
     }
 
-    let locations = ["locationS3", "largeEventsS3", "athenaResultsS3"]
+    let locations = ["locationS3", "largeEventsS3", "queryResultsS3"]
         .map(|key| StoreUri::parse(options.str(key)?).ok());
     for StoreUri { host, path, .. } in locations.into_iter().flatten() {
         all.push(allow(
@@ -143,4 +144,25 @@ fn athena(uri: &StoreUri) -> Vec<Value> {
         ));
     }
     all
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_policy_covers_the_results_of_queries_and_the_keys_of_recordings() {
+        let file = "teleport: {storage: {audit_events_uri: 'athena://db.t?locationS3=s3://log&queryResultsS3=s3://results/q'}}\n\
+            auth_service: {ca_key_params: {aws_kms: {region: us-west-2}}}";
+        let mut standby = StandbyCluster::default();
+        standby.read("standby.yaml", file).unwrap();
+        let policy = standby.policy().to_string();
+        for expected in [
+            ":::results/q/*",
+            "aws:ResourceTag/TeleportClusterEncryption",
+            "aws:RequestTag/TeleportClusterEncryption",
+        ] {
+            assert!(policy.contains(expected), "{policy}");
+        }
+    }
 }

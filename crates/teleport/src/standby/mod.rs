@@ -19,9 +19,11 @@ mod iam_policy;
 mod settings_check;
 mod signing_key_check;
 mod storage_check;
+mod stored_settings;
 
 pub use self::drill_config::DrillAuthServer;
 pub use self::storage_check::with_audit_settings;
+pub use self::stored_settings::SettingChange;
 
 /// The auth servers that start after a promotion. Everything is optional.
 #[derive(Clone, Default)]
@@ -131,17 +133,9 @@ pub struct StandbyReadinessReview<'a> {
 impl StandbyReadinessReview<'_> {
     /// Returns what would stop the standby, or harm the cluster. An error is certain, and a warning is not.
     pub fn findings(&self) -> Vec<CheckFinding> {
-        let version = self
-            .standby
-            .version
-            .as_deref()
-            .and_then(|version| version_mismatch(self.settings, version));
-        let version = version.map(|what| {
-            CheckFinding::error(
-                format!("the standby {what}"),
-                "give it the cluster's version",
-            )
-        });
+        let version = self.standby.version.as_deref();
+        let version =
+            version.and_then(|version| version_mismatch(self.settings, "the standby", version));
         let mut all: Vec<_> = self
             .keys()
             .into_iter()
@@ -157,8 +151,15 @@ impl StandbyReadinessReview<'_> {
     }
 }
 
-/// Returns the rest of a sentence, if an auth server of this `version` refuses the cluster's backend.
-pub fn version_mismatch(settings: &ClusterSettings, version: &str) -> Option<String> {
+/// Returns a finding if `machine`, whose auth server has this `version`, has another major version than the cluster.
+///
+/// From 17.5 on, a server refuses a backend that a newer major version has used. Before, it accepted one step back. All
+/// refuse a backend that is two major versions older. See Teleport's `lib/auth/version.go`.
+pub fn version_mismatch(
+    settings: &ClusterSettings,
+    machine: &str,
+    version: &str,
+) -> Option<CheckFinding> {
     let major = |version: &str| {
         version
             .trim_start_matches('v')
@@ -177,9 +178,31 @@ pub fn version_mismatch(settings: &ClusterSettings, version: &str) -> Option<Str
         .or_else(|| newest("/backend_info/", "teleportVersion"))
         .or_else(|| newest("/authservers/", "version"))?;
     let server = major(version)?;
-    (cluster.abs_diff(server) > 1).then(|| {
-        format!(
-            "has Teleport {server}, which refuses the backend of a cluster of version {cluster}"
+    let advice = format!("install Teleport {cluster} there");
+    if server == cluster {
+        return None;
+    }
+    Some(if server == cluster + 1 {
+        CheckFinding::warning(
+            format!(
+                "{machine} has Teleport {server}, and the cluster {cluster}: a failover upgrades the cluster, and the old \
+                 servers must be upgraded before a failback"
+            ),
+            advice,
+        )
+    } else if server + 1 == cluster && server < 17 {
+        CheckFinding::warning(
+            format!(
+                "{machine} has Teleport {server}, and would downgrade the cluster from {cluster}"
+            ),
+            advice,
+        )
+    } else {
+        CheckFinding::error(
+            format!(
+                "{machine} has Teleport {server}, which refuses the backend of a cluster of version {cluster}"
+            ),
+            advice,
         )
     })
 }

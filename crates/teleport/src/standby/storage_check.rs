@@ -140,6 +140,14 @@ pub(super) fn refused_by_teleport(file: &ClusterStores) -> Vec<CheckFinding> {
             "set that in its `storage`; a folder is written as `file:///var/lib/teleport/log/records`",
         ));
     }
+    if let StoreDescription::Objects(uri) = &file.recordings
+        && uri.lacks_project()
+    {
+        all.push(CheckFinding::error(
+            "the standby's `audit_sessions_uri` has no `projectID`, so Teleport does not start",
+            "write it as gs://BUCKET?projectID=PROJECT",
+        ));
+    }
     if let StoreDescription::Etcd(keys) = &file.state
         && keys.get("tls_ca_file").is_none()
         && keys.get("insecure").is_none()

@@ -241,7 +241,7 @@ fn a_time_after_the_disaster_is_refused_and_so_is_a_second_one() {
     follow_remedy(
         pod,
         &["promote", "--at", &earlier],
-        "live backend already",
+        "is already the primary",
         0,
     );
     assert_eq!(

@@ -93,7 +93,7 @@ impl BrakeFixture {
         );
         self.site
             .start_within(vec!["python3".into(), "-c".into(), terminal]);
-        let shown = ["30 of 100 items in users", "items in roles", "[y/N]"];
+        let shown = ["30 of 100 users", "roles were deleted", "[y/N]"];
         assert_says(&self.site.run("resume", &[]), code, &shown);
         self.site.start_within(Vec::new());
     }
@@ -129,7 +129,7 @@ fn later_damage_is_held_in_the_same_class_and_behind_a_gap() {
 #[test]
 fn damage_behind_a_hold_is_named_and_held_again() {
     for (prefix, class, named) in [
-        (ROLES, "roles", "20 of 20 items in roles"),
+        (ROLES, "roles", "20 of 20 roles"),
         (USERS, "users", "100 of 100"),
     ] {
         let (case, _running) = held_for_some_users("behind", "sqlite");
@@ -152,7 +152,7 @@ fn yes_accepts_what_a_terminal_would_be_shown() {
     running.stop(PATIENCE);
     case.delete(ROLES);
 
-    let shown = ["items in roles", "[y/N] yes", "applies the changes"];
+    let shown = ["roles were deleted", "[y/N] yes", "applies the changes"];
     assert_says(&case.site.run("resume", &["--yes"]), 0, &shown);
 
     let _running = case.site.start("run", &[]);
@@ -169,7 +169,7 @@ fn a_terminal_is_asked_and_accepts_what_it_was_shown() {
     assert!(
         case.site.status()["reason"]
             .to_string()
-            .contains("items in roles")
+            .contains("roles were deleted")
     );
     case.resume_at_a_terminal("y", 0);
     case.delete(USERS);

@@ -98,11 +98,7 @@ fn only_a_disaster_trips_the_brake() {
         .collect();
     let table = [
         ("a fifth", deletes("/roles/", 20, 0), ""),
-        (
-            "over a fifth",
-            deletes("/roles/", 21, 0),
-            "21 of 100 items in roles",
-        ),
+        ("over a fifth", deletes("/roles/", 21, 0), "21 of 100 roles"),
         (
             "within five minutes",
             deletes("/roles/", 21, 15),

@@ -263,7 +263,7 @@ fn the_last_changes_of_a_promotion_pass_the_brake_too() {
     assert_says(
         &case.site.run("promote", &[]),
         2,
-        &["items in users", "--accept-held"],
+        &["users were deleted", "--accept-held"],
     );
     assert_eq!(case.users(), 12);
 }
