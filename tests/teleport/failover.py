@@ -118,7 +118,9 @@ class Failover(Sandbox):
         """Opens a recorded session with the certificate from before the disaster."""
         def session():
             client = tsh(self, "alice", "ssh", "-t", "root@node", "echo session $SSH_SESSION_ID")
-            return client.succeeds() and client.output().split()[-1]
+            name = client.succeeds() and client.output().split()[-1]
+            # Until the node has reconnected to an auth server, it opens sessions without recording them.
+            return f"disabling it for this session. session_id:{name}" not in self.node.err.read_text() and name
 
         self.sessions.append(until("the old certificate opens an SSH session", session, self.node))
 
@@ -225,7 +227,7 @@ class Failover(Sandbox):
             self.assertIn(machine.name, confirmed["proxy_server"])
         self.settle(operator, machine)
         self.ssh()
-        operator.sees("SSH with the old certificate")
+        operator.sees("a recorded SSH session with the old certificate")
         figure(f"teleport {type(self).__name__.lower()} {way}: {operator}")
         with self.subTest("the limits hold", way=way):
             self.assertLessEqual(len(operator.commands), MAX_COMMANDS)

@@ -94,7 +94,8 @@ class PostgreSql(Failover):
         for name in self.locked:
             def is_refused():
                 client = tsh(self, name, "ssh", "root@node", "true")
-                return not client.succeeds() and "lock targeting" in str(client)
+                # Newer versions of `tsh` do not give the reason.
+                return not client.succeeds() and re.search("lock targeting|access denied", str(client))
 
             until(f"{name} is refused", is_refused, machine.process)
             for server in (machine, self.other):

@@ -59,7 +59,7 @@ class Undo(Sandbox):
             self.home.shell(shell(driftless(), "show", name, "--with-secrets", "-c", "clone.yaml") + " | tctl create -f").output()
             self.assertEqual(until(f"{name} is back", lambda: self.spec(name)), before)
 
-        self.home.shell(shell(driftless(), "show", "role", "-c", "clone.yaml") + " | tctl create -f").output()
+        self.home.shell(shell(driftless(), "show", "role/editor", "-c", "clone.yaml") + " | tctl create -f").output()
         self.assertNotIn("planted", self.driftless("history", "--since", "1h", "--diff", "/").output())
         figure("undo: a deleted role, user, lock and token each come back with 1 pipe")
 
