@@ -131,7 +131,7 @@ pub(crate) async fn refuse_live_production(
         }
     };
     let watching = waiting(
-        "production to show whether it is alive",
+        "a sign of life from the old server, for at most a minute",
         timeout(patience, Box::pin(next_proof)),
     );
     let Ok(Some((complete, origin))) = watching.await else {

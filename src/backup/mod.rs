@@ -229,7 +229,7 @@ fn branch_notice(uploader: &BackupUploader) -> Option<String> {
 
 fn hold_notice(hold: &BrakeHold) -> String {
     format!(
-        "a restore stops early, because {}; only if the source is right, run `driftless resume`",
+        "a restore stops early, because {}; if that was intentional, run `driftless resume`",
         hold.cause()
     )
 }

@@ -222,7 +222,7 @@ fn hand_over(
     let mut text = String::new();
     if let Some(identity) = identity {
         text += &format!(
-            "Only this identity can read the backup. It is stored nowhere, and never shown again.\nSave these two lines as a \
+            "Only this private key (an age identity) can read the backup. It is stored nowhere, and never shown again.\nSave these two lines as a \
              file, away from this cluster and its cloud account:\n\n# driftless restore --from {} --identity FILE --to \
              sqlite:///DIR --files-to DIR\n{identity}\n\n",
             driftless_teleport::change_freeze::shell_word(uri)

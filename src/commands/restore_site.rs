@@ -982,6 +982,10 @@ impl<'c> SiteRestore<'c> {
                 }
             }
             Box::pin(self.tell_backup(view.as_ref())).await;
+            // A new machine may get a configuration without the peer. An earlier mark would end with the old timeline.
+            if self.has_peer() && source.log.download.is_some() {
+                Box::pin(self.mark_as_production(source, &route)).await?;
+            }
         }
 
         if let Some(view) = view {

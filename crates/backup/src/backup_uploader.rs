@@ -437,7 +437,7 @@ impl BackupUploader {
     pub(crate) fn refusal(&self) -> Error {
         Error::config(format!(
             "cannot add a snapshot to {}: the source is empty, or not the cluster or pipeline that is backed up there; \
-             if the source is right, choose another `uri`",
+             to back up another one, choose another `uri`",
             self.repository.settings
         ))
     }

@@ -472,7 +472,7 @@ pub(super) fn before_damage(hold: &BrakeHold, complete: Option<Timestamp>) -> Us
     let history = format!("driftless history --since {}", to.unwrap_or(hold.since));
     message.remedies(&[
         RemedyCommand::new("List them", history),
-        RemedyCommand::new("If they were right, add", "--at end"),
+        RemedyCommand::new("To keep them, add", "--at end"),
     ]);
     message.blank_line();
     message

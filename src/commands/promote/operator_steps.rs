@@ -131,8 +131,7 @@ pub(crate) fn after_restore(
 ) -> Vec<OperatorStep> {
     let remove_proc = remove_proc_in(server.and_then(|(_, data_dir)| data_dir.to_str()));
     let mut all = vec![step(
-        "Only on an auth server that has since run with an empty backend, or with other keys, \
-         remove `proc` in its `data_dir`:",
+        "If an auth server was started on the wiped or replaced backend, remove `proc` in its `data_dir`:",
         [remove_proc.clone()],
     )];
 

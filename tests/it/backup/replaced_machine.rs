@@ -50,6 +50,32 @@ fn a_lost_machine_that_boots_again_becomes_a_branch_and_is_unprotected() {
 }
 
 #[test]
+fn a_new_machine_is_production_without_the_replica_of_the_old_one() {
+    let case = BackupFixture::new("unpaired", "sqlite", None, "");
+    let site = &case.site;
+    case.back_up();
+    switch_machine(&case, "unpaired", "first", "second");
+    site.done("restore", &["--to", "src", "-i", "identity"]);
+    let replica = site.folder().join("replica");
+    site.configure(&format!(
+        "{}dst: {{ type: sqlite, path: {replica:?} }}",
+        case.yaml
+    ));
+    case.start().kill();
+
+    switch_machine(&case, "unpaired", "second", "third");
+    sh(site, "rm -r replica");
+    let options = ["--to", &uri_of(&case, "unpaired"), "--servers-stopped"];
+    assert_says(&case.read("restore", &options), 0, &["is the primary"]);
+    site.configure(&case.yaml);
+    case.source.unset(&user(0));
+    let _running = case.start();
+    let verdict = &site.done("status", &[])["verdict"];
+    assert_eq!(verdict["level"], "protected", "{verdict}");
+    case.source.assert_in(&case.restored(&[]));
+}
+
+#[test]
 fn production_changes_between_two_machines_only_when_the_operator_says_so() {
     let case = BackupFixture::new("nightly", "sqlite", None, "");
     let site = &case.site;

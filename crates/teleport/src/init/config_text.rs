@@ -209,7 +209,7 @@ fn backup(
     let keys = keys.set_texts("files", files.iter().map(|file| file.display().to_string()));
     comment(
         "    ",
-        "Keep the recipient secret: it cannot read the backup, but it can add to it.",
+        "The recipient is the public key. Do not share it: with it and write access, anyone can add to the backup.",
     ) + &section("backup", &keys)
 }
 

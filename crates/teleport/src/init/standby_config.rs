@@ -247,7 +247,7 @@ impl<'a> StandbyConfigDraft<'a> {
             return Ok(());
         };
         self.notes
-            .push(format!("its `data_dir` is {folder}; if the cluster has a license.pem in its own, copy that there"));
+            .push(format!("its `data_dir` is {folder}; if the cluster's `data_dir` has a license.pem, copy it there"));
         self.set(&["teleport", "data_dir"], &folder.into())
     }
 

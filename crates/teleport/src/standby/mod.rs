@@ -211,7 +211,7 @@ pub fn version_mismatch(
 pub fn rotations(contents: &ClusterSummary) -> impl Iterator<Item = CheckFinding> {
     contents.own().filter_map(|one| {
         let effect = if one.hinders_restart() {
-            "; a new auth server starts once, and fails at its next start"
+            "; a new auth server starts once, and may fail at its next start"
         } else {
             ""
         };
