@@ -320,8 +320,10 @@ class Rotation(OnDisk):
         with self.subTest("check and the drill name the rotation"):
             self.assertIn("update_clients", str(self.findings()))
             drill = self.drill()
-            self.assertFalse(drill.succeeds(), drill)
-            self.assertIn("update_clients", str(drill))
+            # The second start fails with Teleport 14, and works with 18.
+            major = int(re.search(r"v(\d+)", self.call(given("TELEPORT"), "version"))[1])
+            self.assertEqual(drill.succeeds(), major >= 18, drill)
+            self.assertIn("update_clients", drill.out.read_text())
 
     def settle(self, operator, machine):
         if machine is self.standby:
