@@ -6,7 +6,16 @@ import re
 import shutil
 import signal
 
-from sandbox import CLUSTER, Sandbox, driftless, figure, given, listens, sqlite_transaction, until
+from sandbox import (
+    CLUSTER,
+    Sandbox,
+    driftless,
+    figure,
+    given,
+    listens,
+    sqlite_transaction,
+    until,
+)
 
 SETTINGS = "key like '/authentication/%' or key like '/cluster_configuration/%' and key not like '%/audit'"
 REMOVED = None

@@ -282,9 +282,8 @@ fn damage_that_may_be_older_than_the_backup_is_undone_back_to_its_first_state() 
 }
 
 /// Checks that `promote` objects to the replica, and that its advice brings what the lost source had.
-fn assert_recovers_from_the_backup(case: &BackupFixture, replica: &RouteSide) {
+fn assert_recovers_from_the_backup(case: &BackupFixture, replica: &RouteSide, why: &str) {
     let site = &case.site;
-    let why = "may be older than the backup";
     case.source.way().set(NetworkFault::Cut);
 
     let dry_run = site.run("promote", &["--source-lost", "--dry-run"]);
@@ -315,7 +314,7 @@ fn changes_that_only_a_backup_on_demand_has_are_not_lost_in_a_failover() {
         }
 
         let replica = RouteSide::sqlite(&site.folder().join("replica"), None);
-        assert_recovers_from_the_backup(&case, &replica);
+        assert_recovers_from_the_backup(&case, &replica, "may be older than the backup");
     }
 }
 
@@ -344,7 +343,10 @@ fn a_backup_on_demand_counts_in_a_failover_although_the_next_one_has_found_damag
 #[test]
 #[ignore = "make test-long"]
 fn a_copy_that_never_followed_the_stream_is_held_against_the_backup() {
-    for made_by in ["clone", "others"] {
+    for (made_by, why) in [
+        ("clone", "may be older than the backup"),
+        ("others", "no pipeline has filled the destination"),
+    ] {
         let case = BackupFixture::new(&format!("copy_by_{made_by}"), "etcd", None, "");
         let site = &case.site;
         let items = (made_by == "others").then(cluster_items);
@@ -360,7 +362,7 @@ fn a_copy_that_never_followed_the_stream_is_held_against_the_backup() {
         assert!(case.start().stop(PATIENCE).success());
 
         site.configure(&with_replica);
-        assert_recovers_from_the_backup(&case, &replica);
+        assert_recovers_from_the_backup(&case, &replica, why);
     }
 }
 

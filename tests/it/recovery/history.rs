@@ -223,7 +223,7 @@ fn secrets_are_printed_only_on_request_and_never_redacted() {
             "/web/users/… #",
         ),
         ("/web/sessions/planted-3", "web_session/#"),
-        ("/appServers/default/host/wiki", "app_server/host/wiki"),
+        ("/appServers/default/host/wiki", "app_server/wiki"),
         ("/tokens/planted-4", "token/#"),
         ("/unknown/planted-5", "/unknown/… #"),
     ];
