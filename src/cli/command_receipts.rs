@@ -170,11 +170,7 @@ pub(super) fn hold_preview(preview: &BrakeHoldPreview) -> UserMessage {
 /// Says why the brake holds changes, and which.
 fn held_changes(held: &HeldChanges) -> UserMessage {
     let mut message = UserMessage::default();
-    let why = format!(
-        "since {:.0}, because {}",
-        held.hold.since,
-        held.hold.cause()
-    );
+    let why = format!("since {:.0}, because {}", held.hold.since, held.cause());
     message.alert(TerminalColour::Red, "HELD", why);
 
     for (label, counts) in [

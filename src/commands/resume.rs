@@ -52,6 +52,9 @@ pub struct HeldChanges {
     pub deletes: BTreeMap<String, u64>,
     /// Set if the changes leave no cluster: says why, in words that follow "the source".
     pub loss: Option<String>,
+    /// All such losses in this machine's journal.
+    #[serde(skip)]
+    pub(crate) journaled_losses: Vec<String>,
 }
 
 /// Records `acceptance` for the hold that was `shown`. Fails if another hold has taken its place.
@@ -333,6 +336,7 @@ pub(crate) async fn review(
         writes: BTreeMap::new(),
         deletes: BTreeMap::new(),
         loss,
+        journaled_losses: Vec::new(),
     };
     if let (Ok(log), None) = (
         ReadOnlyJournal::of(config, &route.pipeline),
@@ -373,7 +377,8 @@ pub(crate) async fn review(
             .await?;
         held = counted;
         if held.has_changes() {
-            held.loss = after.loss_since(&replica);
+            held.journaled_losses = after.losses_since(&replica).collect();
+            held.loss = held.journaled_losses.first().cloned();
         }
     }
     if asks_source && route.source.topic.is_none() {
@@ -415,6 +420,19 @@ async fn vitals(route: &OpenPipeline, store: &dyn RowStore, side: usize) -> Resu
 }
 
 impl HeldChanges {
+    /// Names the event, in words that follow "because". The hold may know only the first loss of a wipe.
+    pub(crate) fn cause(&self) -> String {
+        let losses = self.loss.iter().chain(&self.journaled_losses);
+        let losses = Vec::from_iter(losses.cloned().map(DetectedDamage::Source));
+        let mut damages = Vec::from_iter(self.hold.named());
+        for loss in &losses {
+            if !damages.contains(&loss) {
+                damages.push(loss);
+            }
+        }
+        DetectedDamage::describe(&damages)
+    }
+
     /// Whether this machine's journal has any of the changes.
     pub(crate) fn has_changes(&self) -> bool {
         !self.writes.is_empty() || !self.deletes.is_empty()
@@ -476,6 +494,7 @@ impl BrakeHoldPreview {
         });
         let held = HeldChanges {
             loss,
+            journaled_losses: Vec::new(),
             hold,
             writes: BTreeMap::new(),
             deletes: BTreeMap::new(),

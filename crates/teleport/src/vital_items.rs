@@ -194,7 +194,12 @@ impl VitalItemSet {
 
     /// Says why this is no longer the cluster `earlier`. The text follows "the source".
     pub fn loss_since(&self, earlier: &Self) -> Option<String> {
-        earlier.0.iter().find_map(|(key, old)| {
+        self.losses_since(earlier).next()
+    }
+
+    /// Returns all such losses.
+    pub fn losses_since(&self, earlier: &Self) -> impl Iterator<Item = String> {
+        earlier.0.iter().filter_map(|(key, old)| {
             is_vital(key.as_bytes()).then(|| loss(key.as_bytes(), old, &self.0, Value::clone))?
         })
     }

@@ -221,6 +221,7 @@ fn contents() -> ClusterSummary {
 
 fn held() -> HeldChanges {
     HeldChanges {
+        journaled_losses: Vec::new(),
         hold: hold(),
         writes: BTreeMap::from([("locks".to_owned(), 1), ("presence".to_owned(), 240)]),
         deletes: BTreeMap::from([("roles".to_owned(), 45)]),

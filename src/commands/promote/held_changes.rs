@@ -427,7 +427,7 @@ impl PromotionCandidate {
 
     /// Returns what the hold has against a promotion.
     pub(super) fn hold_objection(&self, confirmed: Overrides) -> Option<WriteRefusal> {
-        let HeldChanges { hold, loss, .. } = self.receipt.held.as_ref()?;
+        let HeldChanges { loss, .. } = self.receipt.held.as_ref()?;
         if let Some(loss) = loss
             .as_ref()
             .filter(|_| confirmed.accept_held && self.receipt.recovery_point.is_none())
@@ -435,10 +435,11 @@ impl PromotionCandidate {
             let why = format!("`--accept-held` would leave no cluster, because the source {loss}");
             return Some(WriteRefusal::Unfit(why.into()));
         }
-        let why = format!("the brake holds changes, because {}", hold.cause());
-        let objection = CommandObjection::new(why)
-            .with_remedy("For the state before that, add", "--source-lost")
-            .with_remedy("For all changes, add", "--accept-held");
+        // The receipt above it names the damage.
+        let objection =
+            CommandObjection::new("the brake holds changes; choose which state to promote")
+                .with_remedy("For the state before the damage, add", "--source-lost")
+                .with_remedy("For all changes, add", "--accept-held");
         let is_proposed = self.recovery_point().is_some() && self.receipt.recovery_point.is_none();
         (self.receipt.awaits_choice() || is_proposed).then_some(WriteRefusal::Held(objection))
     }

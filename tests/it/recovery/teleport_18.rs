@@ -305,6 +305,10 @@ fn a_new_primary_region_of_a_key_is_no_damage_and_a_wipe_is_called_one() {
             .stdout
             .contains("The source was wiped")
     });
+    let refused = site.run("promote", &["--dry-run"]);
+    let said = format!("{}{}", refused.stdout, refused.stderr);
+    assert_eq!(said.matches("the source was wiped").count(), 1, "{said}");
+    assert!(!said.contains("has lost the keys"), "{said}");
 }
 
 #[test]
