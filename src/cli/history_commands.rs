@@ -206,6 +206,7 @@ async fn list_backup(
         let current = archive.reader_of(download)?;
         report_late_start(began.take(), previous.take(), &current, query, printer)?;
         list(&current.0, &current.1, &part, printer)?;
+        let (_, latest) = time_range(&current.1.disk)?.unzip();
         previous.replace(Some(current));
 
         if let Some(cut) = cut {
@@ -220,11 +221,12 @@ async fn list_backup(
         tracing::warn!(
             "the backup goes on with a snapshot of {next}; changes before that may be missing"
         );
+        began = latest;
         window.since = Some(next);
     }
 }
 
-/// Prints the gap between the moment at which a timeline `began` and the beginning of its history, the `current` one,
+/// Prints the gap between the moment at which a timeline or a series `began` and the beginning of its history, the `current` one,
 /// unless the `previous` history shows that nothing has changed in between.
 fn report_late_start(
     began: Option<Timestamp>,

@@ -68,11 +68,13 @@ pub(super) async fn divide(
     }
 
     let mut parts = Vec::new();
-    let is_crossing = logs.len() > 1;
-    for (log, span) in logs {
+    let count = logs.len();
+    for (index, (log, span)) in logs.into_iter().enumerate() {
+        // Only a test cluster can begin later than it was asked to. Nothing may be missing after the beginning.
+        let may_begin_later = wanted.test_cluster && parts.is_empty() && index + 1 < count;
         match log.and_then(|log| part_in(&log, &span, since, wanted)) {
             Ok(part) => parts.extend(part),
-            Err(error) if error.kind() == ErrorKind::Config && is_crossing => {
+            Err(error) if error.kind() == ErrorKind::Config && may_begin_later => {
                 tracing::warn!(%error, "the replay leaves out a timeline whose history is not here");
             }
             Err(error) => return Err(error),

@@ -195,7 +195,13 @@ fn an_abandoned_branch_is_listed_and_read_only_by_its_name() {
             "--timeline",
             "1",
         ];
-        assert_says(&run("replay", &replay[..5]), 2, &["  --timeline 1\n"]);
+        // Without the option, it follows the new timeline, of which only the backup has a history.
+        let (code, said) = if history.is_empty() {
+            (2, "cannot open the journal")
+        } else {
+            (0, "0 changes")
+        };
+        assert_says(&run("replay", &replay[..5]), code, &[said]);
         assert_says(&run("replay", &replay), 0, &["2 changes"]);
     }
 

@@ -1014,7 +1014,11 @@ fn every_machine_names_the_damage_of_a_primary_without_a_replica() {
     assert_says(&other.run("promote", &[]), 2, &["looks damaged"]);
     assert_says(&other.run("resume", &[]), 2, &["another machine ships"]);
 
-    assert_says(&pod.run("resume", &[]), 0, &["HELD", "in roles"]);
+    assert_says(
+        &pod.run("resume", &[]),
+        0,
+        &["HELD", "12 of 12 roles were deleted"],
+    );
     until_shipped(pod);
     other.done("promote", &[]);
 }
