@@ -25,6 +25,7 @@ use crate::errors::{AwsSdkError, DynamoErrorCause, cause, translate_error};
 use crate::options::DynamoOptions;
 use crate::rate_limit::CapacityRateLimiter;
 use crate::request_address::LastRequestAddress;
+use crate::row_body::ItemAttributes;
 use crate::server_clock::ServerClockRecorder;
 use crate::write_budget::WriteCapacityBudget;
 
@@ -102,6 +103,11 @@ impl DynamoTableClient {
     /// Returns the name of the checkpoint table's partition key: see [`crate::format_1`].
     pub(crate) fn checkpoint_key(&self) -> &'static str {
         *self.0.checkpoint_key.lock()
+    }
+
+    /// Returns the key of the item `record` of `pipeline` in the checkpoint table.
+    pub(crate) fn record_key(&self, pipeline: &str, record: &str) -> ItemAttributes {
+        crate::checkpoint_records::key(self.checkpoint_key(), pipeline, record)
     }
 
     pub(crate) fn set_checkpoint_key(&self, name: &'static str) {

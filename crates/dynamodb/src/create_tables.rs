@@ -205,11 +205,7 @@ async fn warn_if_expiry_differs(access: &DynamoTableClient, source: &DynamoTable
 /// Records in the checkpoint table that the data table is being created.
 async fn mark_unfinished(access: &DynamoTableClient) -> Result<()> {
     let ours = &access.options().checkpoints;
-    let item = checkpoint_records::key(
-        access.checkpoint_key(),
-        checkpoint_records::UNFINISHED,
-        access.table(),
-    );
+    let item = access.record_key(checkpoint_records::UNFINISHED, access.table());
     let put = |client: Client| {
         client
             .put_item()
@@ -226,11 +222,7 @@ async fn mark_unfinished(access: &DynamoTableClient) -> Result<()> {
 /// Whether driftless began to create the data table and has not finished it.
 async fn is_unfinished(access: &DynamoTableClient) -> Result<bool> {
     let ours = &access.options().checkpoints;
-    let key = checkpoint_records::key(
-        access.checkpoint_key(),
-        checkpoint_records::UNFINISHED,
-        access.table(),
-    );
+    let key = access.record_key(checkpoint_records::UNFINISHED, access.table());
     let get = |client: Client| {
         client
             .get_item()
@@ -249,11 +241,7 @@ async fn is_unfinished(access: &DynamoTableClient) -> Result<bool> {
 /// Deletes the marker that [`mark_unfinished`] wrote.
 async fn mark_finished(access: &DynamoTableClient) -> Result<()> {
     let ours = &access.options().checkpoints;
-    let key = checkpoint_records::key(
-        access.checkpoint_key(),
-        checkpoint_records::UNFINISHED,
-        access.table(),
-    );
+    let key = access.record_key(checkpoint_records::UNFINISHED, access.table());
     let delete = |client: Client| {
         client
             .delete_item()

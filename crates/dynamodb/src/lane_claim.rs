@@ -48,11 +48,8 @@ pub(crate) async fn claim(
         actions = end_lanes(access, &claim.pipeline, stored, claim.seen_commit.is_some())?;
     }
     let version = stored.as_ref().map_or(0, |stored| stored.own.version) + 1;
-    let mut manifest = ConditionalUpdate::of(checkpoint_records::key(
-        access.checkpoint_key(),
-        claim.pipeline.as_str(),
-        checkpoint_records::MAIN,
-    ));
+    let mut manifest =
+        ConditionalUpdate::of(access.record_key(claim.pipeline.as_str(), checkpoint_records::MAIN));
     manifest.set(checkpoint_records::JSON, s(&takeover.record.manifest()));
     manifest.set("TableId", s(&table_id));
     manifest.set("Division", s(&division));
@@ -118,11 +115,7 @@ async fn store_inherited_slots(
     for slots in migration.inherited.chunks(checkpoint_records::SLOTS) {
         let mut actions = Vec::new();
         for (record, positions) in slots {
-            let mut slot = ConditionalUpdate::of(checkpoint_records::key(
-                access.checkpoint_key(),
-                name,
-                record,
-            ));
+            let mut slot = ConditionalUpdate::of(access.record_key(name, record));
             slot.set("Positions", checkpoint_records::position_map(positions));
             slot.require_absent();
             actions.push(slot.action(&access.options().checkpoints)?);
@@ -141,8 +134,7 @@ fn lane_record(
     takeover: &LaneTakeover,
     division: &str,
 ) -> Result<TransactWriteItem> {
-    let mut lane = ConditionalUpdate::of(checkpoint_records::key(
-        access.checkpoint_key(),
+    let mut lane = ConditionalUpdate::of(access.record_key(
         claim.pipeline.as_str(),
         &checkpoint_records::lane(division, claim.lane),
     ));
@@ -198,11 +190,7 @@ fn delete(
         .collect();
     let mut delete = Delete::builder()
         .table_name(&access.options().checkpoints)
-        .set_key(Some(checkpoint_records::key(
-            access.checkpoint_key(),
-            pipeline,
-            record,
-        )))
+        .set_key(Some(access.record_key(pipeline, record)))
         .condition_expression(conditions.join(" AND "));
     for (name, value) in same {
         delete = delete
@@ -221,11 +209,8 @@ fn reserve(
     pipeline: &PipelineId,
     holder: Option<&str>,
 ) -> Result<TransactWriteItem> {
-    let mut held = ConditionalUpdate::of(checkpoint_records::key(
-        access.checkpoint_key(),
-        checkpoint_records::RESERVED,
-        access.table(),
-    ));
+    let mut held =
+        ConditionalUpdate::of(access.record_key(checkpoint_records::RESERVED, access.table()));
     let name = TopicPartition::pipeline(pipeline.as_str());
     held.set("By", s(name));
     held.require_absent_or("By", &[name, holder.unwrap_or(name)]);
@@ -239,11 +224,8 @@ pub(crate) async fn note_table(
     pipeline: &PipelineId,
     id: &str,
 ) -> Result<()> {
-    let mut record = ConditionalUpdate::of(checkpoint_records::key(
-        access.checkpoint_key(),
-        pipeline.as_str(),
-        checkpoint_records::MAIN,
-    ));
+    let mut record =
+        ConditionalUpdate::of(access.record_key(pipeline.as_str(), checkpoint_records::MAIN));
     record.set("TableId", s(id));
 
     record.require("TableId", s(""));
@@ -320,7 +302,7 @@ async fn remove(
     stream::iter(records.cloned().map(Ok).collect::<Vec<_>>())
         .try_for_each_concurrent(AT_ONCE, |record| async move {
             let table = &access.options().checkpoints;
-            let key = checkpoint_records::key(access.checkpoint_key(), pipeline.as_str(), &record);
+            let key = access.record_key(pipeline.as_str(), &record);
             let delete = |client: Client| {
                 client
                     .delete_item()
@@ -351,8 +333,7 @@ pub(crate) async fn keepalive(
         .await?
         .update_item()
         .table_name(&access.options().checkpoints)
-        .set_key(Some(checkpoint_records::key(
-            access.checkpoint_key(),
+        .set_key(Some(access.record_key(
             pipeline.as_str(),
             &checkpoint_records::keepalive(&stored.own.division, number),
         )))
@@ -408,11 +389,9 @@ pub(crate) async fn forget(
 fn release(access: &DynamoTableClient, pipeline: &PipelineId) -> Result<TransactWriteItem> {
     let held = Delete::builder()
         .table_name(&access.options().checkpoints)
-        .set_key(Some(checkpoint_records::key(
-            access.checkpoint_key(),
-            checkpoint_records::RESERVED,
-            access.table(),
-        )))
+        .set_key(Some(
+            access.record_key(checkpoint_records::RESERVED, access.table()),
+        ))
         .condition_expression("attribute_not_exists(#by) OR #by = :pipeline")
         .expression_attribute_names("#by", "By")
         .expression_attribute_values(":pipeline", s(TopicPartition::pipeline(pipeline.as_str())))
@@ -431,18 +410,14 @@ impl ControlRecordStore for DynamoTableClient {
             crate::create_tables::checkpoint_table(self).await?;
             let table = &self.options().checkpoints;
             let mut actions = Vec::new();
-            let mut record = ConditionalUpdate::of(checkpoint_records::key(
-                self.checkpoint_key(),
-                checkpoint_records::CONTROL,
-                self.table(),
-            ));
+            let mut record =
+                ConditionalUpdate::of(self.record_key(checkpoint_records::CONTROL, self.table()));
             record.set(checkpoint_records::JSON, s(new));
             match seen {
                 Some(seen) if is_mark(seen) => {
                     record.require_absent();
                     let name = format_1::mark_name(self.table());
-                    let mark =
-                        checkpoint_records::key(self.checkpoint_key(), &name, format_1::MAIN);
+                    let mark = self.record_key(&name, format_1::MAIN);
                     actions.push(transaction_builder::delete(table, mark)?);
                 }
                 Some(seen) => record.require(checkpoint_records::JSON, s(seen)),

@@ -129,11 +129,7 @@ impl LaneCommitSender for DynamoLaneWriter {
             }
         }
         let ours = &self.access.options().checkpoints;
-        let mut lane = ConditionalUpdate::of(checkpoint_records::key(
-            self.access.checkpoint_key(),
-            &self.pipeline,
-            &self.lane,
-        ));
+        let mut lane = ConditionalUpdate::of(self.access.record_key(&self.pipeline, &self.lane));
         lane.set("Number", n(commit.number));
         lane.set("Ahead", checkpoint_records::ahead(&writes.ahead));
         lane.require("Number", n(before));
@@ -169,11 +165,7 @@ impl LaneCommitSender for DynamoLaneWriter {
                 .get_item()
                 .table_name(&self.access.options().checkpoints);
             request
-                .set_key(Some(checkpoint_records::key(
-                    self.access.checkpoint_key(),
-                    &self.pipeline,
-                    &self.lane,
-                )))
+                .set_key(Some(self.access.record_key(&self.pipeline, &self.lane)))
                 .consistent_read(true)
                 .send()
         };
@@ -224,11 +216,7 @@ impl DynamoLaneWriter {
             }
             let check = ConditionCheck::builder()
                 .table_name(&self.access.options().checkpoints)
-                .set_key(Some(checkpoint_records::key(
-                    self.access.checkpoint_key(),
-                    &self.pipeline,
-                    &self.lane,
-                )))
+                .set_key(Some(self.access.record_key(&self.pipeline, &self.lane)))
                 .condition_expression("#number = :before AND #epoch = :epoch")
                 .expression_attribute_names("#epoch", "Epoch")
                 .expression_attribute_names("#number", "Number")

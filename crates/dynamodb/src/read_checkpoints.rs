@@ -139,11 +139,7 @@ pub(crate) async fn lane(
     let get = |record: &String| {
         let get = Get::builder().table_name(&access.options().checkpoints);
         let get = get
-            .set_key(Some(checkpoint_records::key(
-                access.checkpoint_key(),
-                pipeline.as_str(),
-                record,
-            )))
+            .set_key(Some(access.record_key(pipeline.as_str(), record)))
             .build()
             .map_err(|_| incomplete())?;
         Ok(TransactGetItem::builder().get(get).build())

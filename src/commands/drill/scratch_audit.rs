@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use driftless_core::endpoint::ScratchStore;
 use driftless_core::error::{Error, Result};
-use driftless_core::page_reader::each_row;
+use driftless_core::page_reader::any_row;
 use driftless_teleport::init::default_log_of;
 use tokio_util::sync::CancellationToken;
 use tracing::instrument::WithSubscriber as _;
@@ -86,9 +86,7 @@ impl ScratchAuditTable {
         let table = self.filling.open_sink(&self.filling.pipelines[0])?.store;
         let begun = Instant::now();
         while begun.elapsed() < LOCK_TIMEOUT {
-            let mut has_event = false;
-            each_row(&*table, |_| has_event = true).await?;
-            if has_event {
+            if any_row(&*table, |_| Ok(true)).await? {
                 return Ok(None);
             }
             tokio::time::sleep(POLL).await;

@@ -8,6 +8,7 @@ use driftless_teleport::cert_authority::CertAuthority;
 use driftless_teleport::change_freeze::{TeleportWriterRole, shell_word, unlock};
 use driftless_teleport::cluster_summary::ClusterSummary;
 use driftless_teleport::filter::item_classes::ItemClass;
+use driftless_teleport::init::DEFAULT_DATA_DIR;
 use serde::Serialize;
 use serde_json::Value;
 
@@ -101,7 +102,7 @@ const DNS: &str = "Point the cluster's public name, and its wildcard, to the new
 fn remove_proc_in(data_dir: Option<&str>) -> String {
     format!(
         "rm -rf {}/proc",
-        shell_word(data_dir.unwrap_or("/var/lib/teleport"))
+        shell_word(data_dir.unwrap_or(DEFAULT_DATA_DIR))
     )
 }
 

@@ -715,22 +715,16 @@ pub(crate) fn resource_at(key: &[u8]) -> Option<ResourceKey<'_>> {
     BY_PREFIX.of(key.as_bytes()).find_map(|(_, &kind)| {
         let kind_name = kind.name?;
         let rest = key.strip_prefix(kind.prefix)?;
-        let (scope, name) = match kind.pattern.split_once('*') {
+        let (scope, name, sub_kind) = match kind.pattern.split_once('*') {
             Some((before, after)) => {
-                let (scope, name) = name_between(rest, before, after)?;
-                (scope, Some(name))
+                let (scope, name, sub_kind) = name_between(rest, before, after)?;
+                (scope, Some(name), sub_kind)
             }
-            None if rest == kind.pattern => (None, None),
+            None if rest == kind.pattern => (None, None, None),
             None => return None,
         };
 
         let is_credential = kind.prefix == USERS && name?.contains('/');
-        let sub_kind = match rest.rsplit_once('/') {
-            Some((before, last)) if kind.pattern.ends_with("/SUBKIND") && before.contains('/') => {
-                Some(last)
-            }
-            _ => None,
-        };
         (!is_credential).then_some(ResourceKey {
             kind,
             kind_name,
@@ -741,13 +735,13 @@ pub(crate) fn resource_at(key: &[u8]) -> Option<ResourceKey<'_>> {
     })
 }
 
-/// Returns the scope and the name in the `rest` of a key, whose pattern has the parts `before` and `after` the name. Keys
-/// of earlier versions may lack a component.
+/// Returns the scope, the name and the sub-kind in the `rest` of a key, whose pattern has the parts `before` and `after`
+/// the name. Keys of earlier versions may lack a component.
 fn name_between<'k>(
     mut rest: &'k str,
     before: &str,
     after: &str,
-) -> Option<(Option<String>, &'k str)> {
+) -> Option<(Option<String>, &'k str, Option<&'k str>)> {
     let mut scope = None;
     for part in before.split_inclusive('/') {
         match (part, rest.split_once('/')) {
@@ -760,12 +754,11 @@ fn name_between<'k>(
             _ => rest = rest.strip_prefix(part)?,
         }
     }
-    let name = match (after, rest.rsplit_once('/')) {
-        ("/SUBKIND", Some((name, _))) => name,
-        ("/SUBKIND", None) => rest,
-        _ => rest.strip_suffix(after)?,
-    };
-    Some((scope, name))
+    Some(match (after, rest.rsplit_once('/')) {
+        ("/SUBKIND", Some((name, sub_kind))) => (scope, name, Some(sub_kind)),
+        ("/SUBKIND", None) => (scope, rest, None),
+        _ => (scope, rest.strip_suffix(after)?, None),
+    })
 }
 
 /// Reads a scope in a key: the hexadecimal digits of a tuple in the encoding of `rsc.io/ordered`. The tuple has the number

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use serde_json::Value;
 
+use crate::init::DEFAULT_DATA_DIR;
 use crate::init::store_uri::decode;
 
 /// What `init` must know to write the key `backup`.
@@ -30,7 +31,7 @@ pub(super) fn candidates(config: &Value) -> BTreeSet<PathBuf> {
     let data = Path::new(
         config["teleport"]["data_dir"]
             .as_str()
-            .unwrap_or("/var/lib/teleport"),
+            .unwrap_or(DEFAULT_DATA_DIR),
     );
     let license = data.join(
         config["auth_service"]["license_file"]

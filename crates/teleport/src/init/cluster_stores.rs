@@ -5,6 +5,7 @@ use std::path::Path;
 use driftless_core::error::{Error, Result};
 use driftless_core::yaml::yaml_tree::{self, shown};
 
+use crate::init::DEFAULT_DATA_DIR;
 use crate::init::ordered_yaml_map::OrderedYamlMap;
 use crate::init::store_description::{ClusterDataKind, StoreDescription};
 use crate::init::store_uri::StoreUri;
@@ -126,7 +127,7 @@ impl ClusterStores {
             .flatten();
         let mut mounts = mounts
             .filter_map(|one| one["mountPath"].as_str())
-            .chain(["/var/lib/teleport"]);
+            .chain([DEFAULT_DATA_DIR]);
         keys.str("path")
             .filter(|path| !mounts.any(|mount| Path::new(path).starts_with(mount)))
             .map(str::to_owned)
@@ -137,7 +138,7 @@ impl ClusterStores {
         let teleport = config.section("teleport")?;
         let data_dir = teleport
             .text("data_dir")?
-            .unwrap_or_else(|| "/var/lib/teleport".to_owned());
+            .unwrap_or_else(|| DEFAULT_DATA_DIR.to_owned());
         if !data_dir.starts_with('/') {
             return Err(Error::config(
                 "`data_dir` must be an absolute path, so that driftless finds the same folder",

@@ -68,6 +68,9 @@ pub struct InitRequest<'a> {
     pub host: &'a str,
 }
 
+/// The `data_dir` of a `teleport.yaml` that names none.
+pub const DEFAULT_DATA_DIR: &str = "/var/lib/teleport";
+
 /// The only folder to which the packaged service may write.
 pub const SERVICE_STATE_DIR: &str = "/var/lib/driftless";
 

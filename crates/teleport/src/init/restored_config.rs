@@ -14,6 +14,7 @@ use super::ordered_yaml_map::OrderedYamlMap;
 use super::store_description::ClusterDataKind;
 use super::store_uri::{StoreUri, decode};
 use super::{ClusterFileFormat, standby_config};
+use crate::init::DEFAULT_DATA_DIR;
 
 const FILE: &str = "teleport.yaml";
 
@@ -63,7 +64,7 @@ impl BackedUpTeleportConfig {
             Path::new(
                 self.cluster.config["teleport"]["data_dir"]
                     .as_str()
-                    .unwrap_or("/var/lib/teleport"),
+                    .unwrap_or(DEFAULT_DATA_DIR),
             ),
         )
     }

@@ -14,6 +14,7 @@ use super::store_description::{
     ClusterDataKind, FIRESTORE, RETENTION, StoreDescription, dynamodb_retention,
 };
 use super::store_uri::StoreUri;
+use crate::init::DEFAULT_DATA_DIR;
 
 /// The keys of `storage:` that say where a backend is, and how to log in to PostgreSQL.
 const ADDRESS: [&str; 7] = [
@@ -224,7 +225,7 @@ impl<'a> StandbyConfigDraft<'a> {
     fn names(&mut self, host: &str) -> Result<()> {
         let teleport = &self.cluster.config["teleport"];
         if self.cluster.config["auth_service"]["cluster_name"].is_null() {
-            let data_dir = Path::new(teleport["data_dir"].as_str().unwrap_or("/var/lib/teleport"));
+            let data_dir = Path::new(teleport["data_dir"].as_str().unwrap_or(DEFAULT_DATA_DIR));
             let runs_here = self.cluster.chart.is_none() && data_dir.join("host_uuid").exists();
             match teleport["nodename"].as_str().or(runs_here.then_some(host)) {
                 Some(name) => self.set(&["auth_service", "cluster_name"], &name.into())?,

@@ -10,6 +10,7 @@ use driftless_core::yaml::yaml_editing;
 use serde_json::{Map, Value, json};
 
 use super::StandbyCluster;
+use crate::init::DEFAULT_DATA_DIR;
 use crate::init::store_description::NEW_TABLE;
 use crate::init::store_uri::StoreUri;
 
@@ -147,7 +148,7 @@ impl DrillAuthServer<'_> {
 
         let teleport = &mut config["teleport"];
         let real_data_dir =
-            Path::new(teleport["data_dir"].as_str().unwrap_or("/var/lib/teleport")).to_owned();
+            Path::new(teleport["data_dir"].as_str().unwrap_or(DEFAULT_DATA_DIR)).to_owned();
         teleport["nodename"] = "driftless-drill".into();
         teleport["data_dir"] = self.folder.join("data").display().to_string().into();
         teleport["storage"] = self
