@@ -59,7 +59,9 @@ class Undo(Sandbox):
             self.home.shell(shell(driftless(), "show", name, "--with-secrets", "-c", "clone.yaml") + " | tctl create -f").output()
             self.assertEqual(until(f"{name} is back", lambda: self.spec(name)), before)
 
-        self.home.shell(shell(driftless(), "show", "role/editor", "-c", "clone.yaml") + " | tctl create -f").output()
+        # The open-source edition of Teleport 18 refuses two of its own presets, also from `tctl get roles`.
+        accepted = shell("jq", 'select(.metadata.name | IN("access-plugin", "access-plugin-with-review") | not)')
+        self.home.shell(shell(driftless(), "show", "role", "-c", "clone.yaml") + f" | {accepted} | tctl create -f").output()
         self.assertNotIn("planted", self.driftless("history", "--since", "1h", "--diff", "/").output())
         figure("undo: a deleted role, user, lock and token each come back with 1 pipe")
 
