@@ -19,18 +19,19 @@ mod commands;
 pub mod config;
 mod daemon;
 mod known_folder;
+mod mounted_replica;
 mod notify;
 mod objects;
 mod pipeline;
 mod pipeline_ownership;
 mod pitr;
-mod recovery;
 mod registry;
 mod replicator;
+mod sites;
 mod state_dir;
 mod verdict;
 
-pub use crate::pipeline::live_status::BackupStatus;
+pub use self::pipeline::pipeline_status::BackupStatus;
 pub use driftless_core::endpoint::PipelineSide;
 pub use driftless_core::error::{Error, ErrorKind, RemedyCommand, Result};
 pub use driftless_core::model::{ConsentScope, FindingSeverity};
@@ -43,7 +44,6 @@ pub use driftless_teleport::rewind_review::{
 pub use tokio_util::sync::CancellationToken;
 
 pub use self::backup::OnDemandBackup;
-pub use self::backup::replaced_keys::SavedCopyKey;
 pub use self::commands::failback::FailbackReport;
 pub use self::commands::failback::old_side::{SavedCopy, SavedOldSide};
 pub use self::commands::failover::PreparedFailover;
@@ -59,6 +59,7 @@ pub use self::config::{Config, PipelineConfig};
 pub use self::pipeline::command_reports::{CheckResult, CloneReport, RestoreReport, VerifyReport};
 pub use self::pipeline::pipeline_status::{PipelineState, PipelineStatus};
 pub use self::pipeline::replaced_items::OverwrittenItems;
+pub use self::pipeline::replaced_keys::SavedCopyKey;
 pub use self::pipeline::source_health::SourceHealth;
 pub use self::pipeline::status_reasons::StatusReasons;
 pub use self::registry::BackendRegistry;

@@ -27,11 +27,12 @@ use crate::daemon::pipeline_runner::OpenedPipelines;
 use crate::daemon::{primary_without_replica, verdict_monitor};
 use crate::pipeline::command_reports::{CheckResult, CloneReport, VerifyReport};
 use crate::pipeline::live_status::LiveStatus;
-use crate::pipeline::pipeline_status::{PipelineState, PipelineStatus, ProcessStatus};
+use crate::pipeline::pipeline_status::{PipelineState, PipelineStatus};
 use crate::pipeline::{control_socket, source_readers};
-use crate::recovery::cluster_sites::ClusterSites;
-use crate::recovery::observe::ClusterView;
-use crate::recovery::replication_direction::{self, ClusterDirections};
+use crate::sites::cluster_sites::ClusterSites;
+use crate::sites::observe::ClusterView;
+use crate::sites::replication_direction::{self, ClusterDirections};
+use crate::verdict::ProcessStatus;
 use crate::verdict::ProtectionVerdict;
 
 /// Checks, copies, runs, verifies and promotes the pipelines of a [`Config`]. Cheap to clone.
@@ -374,7 +375,7 @@ impl Replicator {
     /// Sends a test to each address of `notify`, and returns what has become of it. The heartbeat is sent only if the
     /// cluster is protected.
     pub async fn test_notify(&self) -> Vec<CheckResult> {
-        Box::pin(check::test_notify(self)).await
+        Box::pin(check::test_notify(self.config(), self.verdict())).await
     }
 
     /// Compares each replica with its source.

@@ -7,6 +7,7 @@
 //! All else is one record, [`CachedPipelineState`], and only ever a cache: a new machine does without it.
 
 mod earlier_files;
+mod recorded_values;
 
 use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions, TryLockError};
@@ -34,8 +35,7 @@ use rustix::process::geteuid;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::pipeline::live_status::ObjectReplicaStatus;
-use crate::verdict::{CopyKind, ProtectionLevel};
+pub use self::recorded_values::{CopyKind, ObjectReplicaStatus, ProtectionLevel};
 
 /// The file of the [`CachedPipelineState`].
 pub(crate) const STATE: &str = "state.json";

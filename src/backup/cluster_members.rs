@@ -19,8 +19,8 @@ use tokio::time::{Instant, sleep};
 use crate::config::{AnyPipeline, BackupMemberConfig, Config};
 use crate::known_folder::KnownFolder;
 use crate::pipeline::source_readers::{self, ReadOnlyJournal};
-use crate::recovery::replication_direction;
 use crate::registry::events;
+use crate::sites::replication_direction;
 
 /// LIMIT: after so many `TaskPeriods::backup`, an hour, a shipper looks for holes. It also compares an audit log whose
 /// journal has not advanced.

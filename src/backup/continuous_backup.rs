@@ -33,10 +33,11 @@ use super::{
     branch_notice, extra_file_backup, hold_notice, known_folder, resumed, site_addresses, uploader,
 };
 use crate::config::{AnyPipeline, BackupConfig, Config};
-use crate::pipeline::live_status::{BackupStatus, LiveStatus};
-use crate::recovery::cluster_sites::ClusterSites;
-use crate::recovery::observe::ClusterView;
-use crate::recovery::replication_direction::timeline_read;
+use crate::pipeline::live_status::LiveStatus;
+use crate::pipeline::pipeline_status::BackupStatus;
+use crate::sites::cluster_sites::ClusterSites;
+use crate::sites::observe::ClusterView;
+use crate::sites::replication_direction::timeline_read;
 use crate::state_dir::StateDir;
 
 /// LIMIT: `TaskPeriods::backup` after which the source is asked again whether a restore has replaced it: a minute.

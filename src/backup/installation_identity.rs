@@ -18,9 +18,9 @@ use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 use uuid::Uuid;
 
-use crate::backup::backup_history::encoding_of;
 use crate::config::{AnyPipeline, Config, PipelineConfig};
 use crate::pipeline::progress_probe::answer_within;
+use crate::pitr::backup_history::encoding_of;
 use crate::state_dir::StateDir;
 
 /// The name of the mark among the receipts. No pipeline can have it.

@@ -1,7 +1,6 @@
-//! Backups: `backup` and `check` here; what `run` does in `continuous_backup` and `backup_only_pipeline`; and reading
-//! them in `backup_history`.
+//! Backups: `backup` and `check` here; what `run` does in `continuous_backup` and `backup_only_pipeline`.
+//! `pitr::backup_history` reads them.
 
-pub(crate) mod backup_history;
 pub(crate) mod backup_only_pipeline;
 pub(crate) mod cluster_members;
 pub(crate) mod continuous_backup;
@@ -9,17 +8,14 @@ mod damage_decision;
 pub(crate) mod damage_scanner;
 pub(crate) mod extra_file_backup;
 pub(crate) mod installation_identity;
-pub(crate) mod replaced_keys;
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
 
 use driftless_backup::{
-    BackedUpBrakeState, BackupContentKind, BackupEntryManifest, BackupFolderCheck,
-    BackupOriginPipeline, BackupRepository, BackupUploader, CompleteBackupSnapshot,
-    ProductionSourceEvidence,
+    BackedUpBrakeState, BackupContentKind, BackupFolderCheck, BackupOriginPipeline, BackupUploader,
+    CompleteBackupSnapshot, ProductionSourceEvidence,
 };
 use driftless_core::error::{Error, Result};
 use driftless_core::failpoint;
@@ -39,19 +35,10 @@ use crate::config::{AnyPipeline, BackupConfig, BackupMemberConfig, Config};
 use crate::known_folder::{FolderContents, KnownFolder};
 use crate::pipeline::source_readers::{self, ReadOnlyJournal};
 use crate::pitr::history_writer;
-use crate::recovery::cluster_sites::ClusterSites;
-use crate::recovery::observe::ClusterView;
-use crate::recovery::replication_direction;
+use crate::sites::cluster_sites::ClusterSites;
+use crate::sites::observe::ClusterView;
+use crate::sites::replication_direction;
 use crate::state_dir::{StateDir, unusable};
-
-/// Returns the newest entry of a backup, if it has one and answers within `limit`.
-pub(crate) async fn newest_entry_within(
-    repository: &BackupRepository,
-    limit: Duration,
-) -> Option<BackupEntryManifest> {
-    let asked = tokio::time::timeout(limit, Box::pin(repository.head())).await;
-    asked.ok()?.ok()?
-}
 
 /// Returns the pipelines that have a backup.
 ///
@@ -461,19 +448,9 @@ pub(crate) async fn begin_timeline(config: &Config, view: &ClusterView) {
     }
 }
 
-/// Returns the pipelines that write to `backup`.
-pub(crate) fn writers(config: &Config, backup: &BackupConfig) -> Vec<AnyPipeline> {
-    let uri = backup.location.to_string();
-    let is_it = |own: &BackupConfig| own.location.to_string() == uri;
-    config
-        .sources()
-        .filter(|one| one.backup.as_ref().is_some_and(is_it))
-        .collect()
-}
-
 /// Tells this machine's writer of `backup` to ship everything again.
 pub(crate) fn report_damage(config: &Config, backup: &BackupConfig) {
-    for writer in writers(config, backup) {
+    for writer in config.writers_of(backup) {
         let local = StateDir::new(&config.state_dir, &writer.name);
         if local.make().is_ok() {
             local.note(|state| state.backup_damaged = Some(Timestamp::now()));

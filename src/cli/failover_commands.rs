@@ -21,7 +21,7 @@ use crate::commands::gate;
 use crate::commands::promote::PromotionReceipt;
 use crate::config::{BackupKeyring, Config, PipelineConfig};
 use crate::pipeline::source_health::SourceHealth;
-use crate::recovery::replication_direction;
+use crate::sites::replication_direction;
 use crate::{FailoverOptions, Overrides, PreparedFailover, Replicator};
 
 #[cfg(feature = "sqlite")]

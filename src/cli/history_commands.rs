@@ -20,7 +20,6 @@ use driftless_teleport::undo_items::UndoItemCollector;
 use jiff::Timestamp;
 use serde_json::json;
 
-use crate::backup::backup_history;
 use crate::cli::args::{HistoryArgs, HistorySourceArgs, ShowArgs, selector};
 use crate::cli::exit_codes::ProgramExitCode;
 use crate::cli::history_source::{OpenedHistorySource, window};
@@ -29,14 +28,11 @@ use crate::cli::result_printer::{
     ResultPrinter, counted, json_line, line, stdout_style, tell, write,
 };
 use crate::cli::{block_on, require_rows};
-use crate::commands::history::show::{
-    ItemDeletion, ItemsAtRecoveryPoint, live_items, undoable_items,
-};
-use crate::commands::history::{
-    self, HistoryEntry, HistoryQuery, HistorySummary, ValueDiff, readable,
-};
 use crate::config::AnyPipeline;
 use crate::pipeline::source_readers::ReadOnlyJournal;
+use crate::pitr::backup_history;
+use crate::pitr::history::show::{ItemDeletion, ItemsAtRecoveryPoint, live_items, undoable_items};
+use crate::pitr::history::{self, HistoryEntry, HistoryQuery, HistorySummary, ValueDiff, readable};
 use crate::pitr::journal_inspection::HistoryBound;
 use crate::pitr::time_resolver::{BackupHistory, JournalHistory, pause_at, refuse_outrun};
 

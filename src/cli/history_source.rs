@@ -11,11 +11,13 @@ use driftless_teleport::change_freeze::shell_word;
 use jiff::Timestamp;
 use tempfile::TempDir;
 
-use crate::backup::{backup_history, configured, replaced_keys};
+use crate::backup::configured;
 use crate::cli::args::{ConfigArgs, HistorySourceArgs, TimelineArg};
 use crate::cli::message;
 use crate::config::{self, AnyPipeline, BackupConfig, Config, PipelineConfig};
+use crate::pipeline::replaced_keys;
 use crate::pipeline::source_readers::ReadOnlyJournal;
+use crate::pitr::backup_history;
 use crate::pitr::journal_inspection::HistoryBound;
 use crate::pitr::time_resolver::{BackupHistory, JournalHistory, RecoveryTimeOrigin, point_at};
 

@@ -53,7 +53,7 @@ use status_watch::StatusWatchScreen;
 
 use self::telemetry::LogLineFormat;
 use crate::config::{self, Config, PipelineConfig};
-use crate::recovery::replication_direction;
+use crate::sites::replication_direction;
 use crate::state_dir::StateDir;
 use crate::{CheckResult, ProtectionLevel, Replicator};
 

@@ -7,9 +7,9 @@ use driftless_journal::time_range;
 use driftless_lifecycle::{TimelineName, TimelineSpan};
 use jiff::Timestamp;
 
-use crate::backup::backup_history;
 use crate::cli::history_source::OpenedHistorySource;
 use crate::pipeline::source_readers::ReadOnlyJournal;
+use crate::pitr::backup_history;
 use crate::pitr::journal_inspection::HistoryBound;
 use crate::pitr::replay::ReplayOptions;
 use crate::pitr::time_resolver::{BackupHistory, JournalHistory};

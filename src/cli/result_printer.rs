@@ -20,8 +20,9 @@ use crate::cli::message::{self, COLUMNS, TerminalColour, TerminalStyle, UserMess
 use crate::pipeline::command_reports::{
     CheckResult, CloneReport, DroppedSlotReport, IamPolicyReport, VerifyReport,
 };
-use crate::pipeline::live_status::ObjectReplicaStatus;
-use crate::pipeline::pipeline_status::{LEFT_OUT, PipelineState, PipelineStatus, ProcessStatus};
+use crate::pipeline::pipeline_status::{LEFT_OUT, PipelineState, PipelineStatus};
+use crate::state_dir::ObjectReplicaStatus;
+use crate::verdict::ProcessStatus;
 
 /// Prints results as text or as JSON.
 #[derive(Clone, Copy, Debug)]

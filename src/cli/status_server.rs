@@ -35,10 +35,11 @@ use crate::config::AnyPipeline;
 use crate::daemon::pipeline_runner::{PipelineRoster, PipelineRosterEntry};
 use crate::daemon::verdict_monitor::ProtectionMonitor;
 use crate::pipeline::http_server::serve;
-use crate::pipeline::pipeline_status::{PipelineState, ProcessStatus, unready};
+use crate::pipeline::pipeline_status::{PipelineState, unready};
 use crate::pipeline::protection_overview::{ProtectionOverview, RecentChangeFollower};
 use crate::pitr::restorable_periods::HistoryPeriods;
 use crate::verdict::PipelineSafeguards;
+use crate::verdict::ProcessStatus;
 
 /// How often the server records each pipeline's status in its history.
 const HISTORY_INTERVAL: Duration = Duration::from_secs(1);

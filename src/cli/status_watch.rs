@@ -13,7 +13,8 @@ use jiff::Timestamp;
 use crate::cli::message::{self, TerminalColour, TerminalStyle, terminal_width};
 use crate::cli::progress::left;
 use crate::cli::result_printer::{ResultPrinter, cut, lag, number, stdout_style, write};
-use crate::pipeline::pipeline_status::{PipelineState, PipelineStatus, ProcessStatus};
+use crate::pipeline::pipeline_status::{PipelineState, PipelineStatus};
+use crate::verdict::ProcessStatus;
 
 /// Clears the screen and moves to its first line.
 const CLEAR: &str = "\x1b[H\x1b[2J";

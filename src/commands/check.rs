@@ -15,6 +15,7 @@ use driftless_core::row_store::RowStore;
 use driftless_core::telemetry::wait_registry::waiting;
 use driftless_engine::preflight::{self, preflight_refusals};
 
+use crate::backup;
 use crate::commands::snapshot_cost::{cost, monthly};
 use crate::commands::standby_check;
 use crate::config::{
@@ -30,7 +31,6 @@ use crate::pipeline::progress_probe::{inspect, is_copied_once};
 use crate::pipeline::{brake_hold, compatibility, pipeline_builder, source_readers};
 use crate::pipeline_ownership;
 use crate::verdict::ProtectionLevel;
-use crate::{Replicator, backup};
 
 /// Returns the findings about a pipeline that copies objects.
 pub(crate) async fn check_objects(
@@ -99,9 +99,11 @@ pub(crate) fn unreadable_notify(config: &Config) -> Option<CheckResult> {
     Some(about_notify(FindingSeverity::Error, error.to_string()))
 }
 
-/// See [`Replicator::test_notify`].
-pub(crate) async fn test_notify(replicator: &Replicator) -> Vec<CheckResult> {
-    let config = replicator.config();
+/// See [`crate::Replicator::test_notify`]. `verdict` is awaited only if there is a heartbeat to send.
+pub(crate) async fn test_notify(
+    config: &Config,
+    verdict: impl Future<Output = crate::verdict::ProtectionVerdict>,
+) -> Vec<CheckResult> {
     let notifier = WebhookNotifier::new(config);
     let outcome = |what: &str, sent: Result<()>| match sent {
         Ok(()) => about_notify(FindingSeverity::Info, what.to_owned()),
@@ -115,7 +117,7 @@ pub(crate) async fn test_notify(replicator: &Replicator) -> Vec<CheckResult> {
     }
 
     if config.notify.heartbeat_url.is_some() {
-        let level = replicator.verdict().await.level;
+        let level = verdict.await.level;
         all.push(if level == ProtectionLevel::Protected {
             outcome(
                 "`heartbeat_url` has taken a heartbeat",

@@ -7,8 +7,6 @@
 //!
 //! Invariant: every step may be repeated, and a second call does not turn the pipelines again.
 
-mod differing_rows;
-mod item_differences;
 pub(crate) mod old_side;
 
 use std::sync::Arc;
@@ -38,9 +36,9 @@ use self::old_side::SavedOldSide;
 use crate::backup;
 use crate::commands::promote::mark_primary::drop_slot;
 use crate::config::{Config, PipelineConfig, SnapshotConfig};
-use crate::daemon::command_lock::CommandLock;
 use crate::daemon::pipeline_runner::OpenedPipelines;
 use crate::objects::{OpenObjectPipeline, one_shot_commands};
+use crate::pipeline::command_lock::CommandLock;
 use crate::pipeline::live_status::LiveStatus;
 use crate::pipeline::open_pipeline::OpenPipeline;
 use crate::pipeline::pipeline_status::was_consistent;
@@ -48,11 +46,11 @@ use crate::pipeline::replaced_items::{self, OverwrittenItems};
 use crate::pipeline::source_health::{SourceHealth, harm_since};
 use crate::pipeline::{brake_hold, clone_once, pipeline_builder, progress_probe};
 use crate::pipeline_ownership;
-use crate::recovery::cluster_sites::ClusterSites;
-use crate::recovery::execute::release;
-use crate::recovery::observe::{ClusterView, CommandEvidence};
-use crate::recovery::replication_direction::{self, ClusterDirections};
-use crate::recovery::write_guard::DestinationWritePermit;
+use crate::sites::cluster_sites::ClusterSites;
+use crate::sites::observe::{ClusterView, CommandEvidence};
+use crate::sites::replication_direction::{self, ClusterDirections};
+use crate::sites::site_records::release;
+use crate::sites::write_guard::DestinationWritePermit;
 use crate::state_dir::StateDir;
 
 /// What a failback did to one pipeline. Field names are stable: scripts read them.

@@ -15,9 +15,9 @@ use crate::commands::promote::{
 use crate::config::{Config, PipelineConfig};
 use crate::objects::OpenObjectPipeline;
 use crate::pipeline::open_pipeline::OpenPipeline;
-use crate::recovery::cluster_sites::ClusterSites;
-use crate::recovery::observe::{ClusterView, own_record};
-use crate::recovery::replication_direction::{self, ClusterDirections};
+use crate::sites::cluster_sites::ClusterSites;
+use crate::sites::observe::{ClusterView, own_record};
+use crate::sites::replication_direction::{self, ClusterDirections};
 
 /// A promotion that is checked, and has changed nothing yet.
 pub struct PreparedFailover {

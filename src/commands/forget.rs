@@ -20,9 +20,9 @@ use crate::pipeline::open_pipeline::OpenPipeline;
 use crate::pipeline::{brake_hold, progress_probe, replaced_items, source_readers};
 use crate::pipeline_ownership;
 use crate::pitr::history_writer;
-use crate::recovery::cluster_sites::ClusterSites;
-use crate::recovery::execute::release;
-use crate::recovery::observe::CommandEvidence;
+use crate::sites::cluster_sites::ClusterSites;
+use crate::sites::observe::CommandEvidence;
+use crate::sites::site_records::release;
 use crate::state_dir::StateDir;
 
 /// A folder below `state_dir`: that of a pipeline to remove, or of its reader.

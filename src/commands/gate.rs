@@ -5,8 +5,8 @@ use driftless_lifecycle::{ConfiguredSite, LifecycleCommand, Refusal, TopologyCer
 use futures_util::future::try_join_all;
 
 use crate::config::Config;
-use crate::recovery::cluster_sites::ClusterSites;
-use crate::recovery::observe::CommandEvidence;
+use crate::sites::cluster_sites::ClusterSites;
+use crate::sites::observe::CommandEvidence;
 
 /// Whether auth servers may start.
 #[derive(Debug)]

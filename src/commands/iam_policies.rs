@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use crate::config::Config;
 use crate::pipeline::command_reports::IamPolicyReport;
 use crate::pipeline::open_pipeline::OpenPipeline;
-use crate::recovery::replication_direction;
+use crate::sites::replication_direction;
 
 /// The statements of one policy. Those about one resource are joined, because AWS limits a policy's size.
 #[derive(Clone, Default)]

@@ -8,7 +8,6 @@ pub(crate) mod failback;
 pub(crate) mod failover;
 pub(crate) mod forget;
 pub(crate) mod gate;
-pub(crate) mod history;
 pub(crate) mod iam_policies;
 pub(crate) mod init;
 pub(crate) mod journal_key;

@@ -15,12 +15,12 @@ use driftless_core::server_clocks::AgreedTime;
 use driftless_objects::config_keys::ObjectEndpointSettings as ObjectSettings;
 use serde::Serialize;
 
-use crate::backup::backup_history;
 use crate::config::{Config, PipelineConfig};
 use crate::pipeline::lane_writer::LaneWriter;
+use crate::pitr::backup_history;
 use crate::pitr::history_writer;
-use crate::recovery::execute::release;
 use crate::registry::events;
+use crate::sites::site_records::release;
 
 /// LIMIT: events that are looked up at a time.
 const LOOKUPS: usize = 1_000;

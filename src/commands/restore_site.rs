@@ -33,13 +33,12 @@ use uuid::Uuid;
 
 use crate::backup::damage_scanner::OperatorAcceptedDamage;
 use crate::backup::installation_identity::{mark_restored, refuse_live_production};
-use crate::backup::{self, backup_history, damage_scanner};
-use crate::commands::history::show::each_item;
+use crate::backup::{self, damage_scanner};
 use crate::commands::rewind_review::{
     JournalWithEncoding, RewindReviewer, add_kept, quietly, scratch_route,
 };
 use crate::config::{AnyPipeline, BackupConfig, BackupKeyring, Config, PipelineConfig};
-use crate::daemon::command_lock::CommandLock;
+use crate::pipeline::command_lock::CommandLock;
 use crate::pipeline::command_reports::RestoreReport;
 use crate::pipeline::live_status::LiveStatus;
 use crate::pipeline::open_pipeline::OpenPipeline;
@@ -47,18 +46,20 @@ use crate::pipeline::scratch_folder::ScratchFolder;
 use crate::pipeline::source_readers::{self, ReadOnlyJournal};
 use crate::pipeline::{ca_pins, clone_once, pipeline_builder, progress_probe};
 use crate::pipeline_ownership::{self, PipelineOwnership};
+use crate::pitr::backup_history;
+use crate::pitr::history::show::each_item;
 use crate::pitr::journal_inspection::HistoryBound;
 use crate::pitr::restore::{RestoreWriteOptions, restore};
 use crate::pitr::time_resolver::{
     BackupHistory, JournalHistory, RecoveryTimeOrigin, before_backlog, find_outrun,
     newest_backup_entry, offer_backup, point_at, refuse_outrun, time_before_gap,
 };
-use crate::recovery::cluster_sites::ClusterSites;
-use crate::recovery::execute::release;
-use crate::recovery::observe::{ClusterView, CommandEvidence};
-use crate::recovery::replication_direction;
-use crate::recovery::write_guard::DestinationWritePermit;
 use crate::registry::codec;
+use crate::sites::cluster_sites::ClusterSites;
+use crate::sites::observe::{ClusterView, CommandEvidence};
+use crate::sites::replication_direction;
+use crate::sites::site_records::release;
+use crate::sites::write_guard::DestinationWritePermit;
 use crate::state_dir::StateDir;
 
 /// Which state [`crate::Replicator::restore`] writes, and where.
@@ -1288,7 +1289,7 @@ impl<'c> SiteRestore<'c> {
         };
 
         let limit = self.config.timing.limits.answer;
-        let head = backup::newest_entry_within(&backup.open()?, limit).await;
+        let head = backup.open()?.head_within(limit).await;
         let downloaded = source.log.download.as_ref().map(|download| &download.last);
         match head.as_ref().or(downloaded) {
             Some(production) => mark_restored(&route.sink, Some(production)).await,

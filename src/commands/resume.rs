@@ -25,7 +25,6 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use crate::backup;
-use crate::commands::history::show::each_item;
 use crate::config::{Config, PipelineConfig};
 use crate::pipeline::brake_hold::{edit, pending};
 use crate::pipeline::open_pipeline::OpenPipeline;
@@ -34,10 +33,11 @@ use crate::pipeline::source_health::{SourceHealth, harm};
 use crate::pipeline::source_readers::ReadOnlyJournal;
 use crate::pipeline::{ca_pins, pipeline_builder, progress_probe};
 use crate::pipeline_ownership;
+use crate::pitr::history::show::each_item;
 use crate::pitr::time_resolver::pause_at;
-use crate::recovery::cluster_sites::ClusterSites;
-use crate::recovery::observe::{ClusterView, CommandEvidence};
 use crate::registry::damage_policy;
+use crate::sites::cluster_sites::ClusterSites;
+use crate::sites::observe::{ClusterView, CommandEvidence};
 use crate::state_dir::StateDir;
 
 /// The changes that the brake holds. Field names are stable: scripts read them.

@@ -13,7 +13,7 @@ use driftless_core::yaml::yaml_tree::{YamlKey, YamlNode, YamlValue, parse};
 use driftless_core::yaml::yaml_writer::{line, map};
 
 use crate::config::{self, BackupMemberConfig, Config, ObjectPipelineConfig, PipelineConfig};
-use crate::recovery::replication_direction;
+use crate::sites::replication_direction;
 
 /// Settings that are valid only in `src`. They stay in `src` when the two sides are swapped.
 const OF_SOURCE: [&str; 1] = ["tables"];

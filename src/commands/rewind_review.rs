@@ -26,14 +26,14 @@ use driftless_teleport::filter::filter_rules::FilterRules;
 use driftless_teleport::rewind_review::{RewindChoices, RewindComparison, RewindReview};
 use tracing::subscriber::{NoSubscriber, with_default};
 
-use crate::backup::backup_history;
-use crate::commands::history::show::each_item;
 use crate::config::{Config, PipelineConfig};
 use crate::pipeline::lane_writer::LaneWriter;
 use crate::pipeline::open_pipeline::OpenPipeline;
 use crate::pipeline::progress_probe::answer_within;
 use crate::pipeline::replaced_items::ReplicaOnlyItemFinder;
 use crate::pipeline::source_readers::ReadOnlyJournal;
+use crate::pitr::backup_history;
+use crate::pitr::history::show::each_item;
 use crate::pitr::journal_inspection::HistoryBound;
 use crate::registry::codec;
 

@@ -17,6 +17,7 @@ use driftless_lifecycle::{LifecycleCommand, Refusal};
 use crate::config::{Config, PipelineConfig};
 use crate::pipeline::control_socket::{self, LocalProcessState};
 use crate::pipeline::open_pipeline::OpenPipeline;
+use crate::pipeline::pipeline_status::show_hold;
 use crate::pipeline::pipeline_status::{PipelineState, PipelineStatus, positions, was_consistent};
 use crate::pipeline::progress_probe::{
     ObservedPipelineRecord, head, in_time, is_copied_once, next_step,
@@ -25,8 +26,8 @@ use crate::pipeline::protection_overview::ProtectionOverview;
 use crate::pipeline::status_reasons::StatusReasons;
 use crate::pipeline::{brake_hold, ca_pins, pipeline_builder, tamper_alarm};
 use crate::pipeline_ownership;
-use crate::recovery::observe::CommandEvidence;
-use crate::recovery::write_guard::DestinationWritePermit;
+use crate::sites::observe::CommandEvidence;
+use crate::sites::write_guard::DestinationWritePermit;
 use crate::verdict::{self, PipelineSafeguards, ProtectionVerdict};
 
 pub(crate) async fn of_pipeline(
@@ -63,7 +64,7 @@ pub(crate) async fn of_pipeline(
                 if view.state == PipelineState::Passive
                     && let Ok(Some(hold)) = in_time(&route, brake_hold::pending(&route)).await
                 {
-                    brake_hold::show(&mut view, hold);
+                    show_hold(&mut view, hold);
                 }
                 return Ok(view);
             }
@@ -189,7 +190,7 @@ pub(crate) async fn of_pipeline(
             .map(StatusReason::Tampered),
     );
     if let Ok(Some(hold)) = hold {
-        brake_hold::show(&mut view, hold);
+        show_hold(&mut view, hold);
     }
     view.reasons.extend(
         head.err()

@@ -14,8 +14,8 @@ use driftless_teleport::resource_name;
 use serde_json::Value;
 use serde_json::value::RawValue;
 
-use crate::commands::history::item_selection::{HistoryRowReader, ItemSelector};
 use crate::config::{self, AnyPipeline};
+use crate::pitr::history::item_selection::{HistoryRowReader, ItemSelector};
 
 /// An open stream of changes, and how to show them.
 pub(crate) struct TailCommandFeed {

@@ -6,7 +6,6 @@
 //! `docs/reference/configuration.md` describes every key.
 
 mod backend_selection;
-mod backup_config;
 mod default_state_dir;
 mod filter_rules;
 #[cfg(any(test, feature = "fuzzing"))]
@@ -46,14 +45,15 @@ use crate::registry::BackendRegistry;
 use crate::state_dir::StateDir;
 
 pub use backend_selection::DestinationSettingsField;
-pub use backup_config::BackupConfig;
-pub(crate) use backup_config::{BackupMemberConfig, ObjectPipelineEndpoints};
 pub use driftless_backup::BackupKeyring;
 pub use driftless_engine::damage_brake::DeletionThreshold;
 pub use driftless_teleport::filter::filter_rules::FilterRules;
 pub use driftless_teleport::filter::item_classes::ItemClass;
 pub use notify_config::NotifyConfig;
 pub use object_pipeline_config::ObjectPipelineConfig;
+use pipeline_config::backup_config;
+pub use pipeline_config::backup_config::BackupConfig;
+pub(crate) use pipeline_config::backup_config::{BackupMemberConfig, ObjectPipelineEndpoints};
 pub use pipeline_config::{
     AnyPipeline, JournalConfig, JournalEnablement, LaneCount, PipelineConfig, SnapshotConfig,
 };
@@ -156,6 +156,15 @@ impl Config {
             .iter()
             .map(PipelineConfig::to_any)
             .chain(self.backup_pipelines.iter().cloned())
+    }
+
+    /// Returns the pipelines that write to `backup`.
+    pub(crate) fn writers_of(&self, backup: &BackupConfig) -> Vec<AnyPipeline> {
+        let uri = backup.location.to_string();
+        let is_it = |own: &BackupConfig| own.location.to_string() == uri;
+        self.sources()
+            .filter(|one| one.backup.as_ref().is_some_and(is_it))
+            .collect()
     }
 
     /// Leaves out the pipelines that have only a backup, for a command that needs a replica.

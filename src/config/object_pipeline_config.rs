@@ -7,7 +7,7 @@ use driftless_core::yaml::ConfigSection;
 use driftless_objects::config_keys::{ObjectEndpointSettings, TYPE};
 use driftless_objects::object_layout::ObjectLayout;
 
-use crate::config::backup_config::ObjectPipelineEndpoints;
+use crate::config::ObjectPipelineEndpoints;
 use crate::config::pipeline_config::{PipelineConfig, read_name, read_parallel};
 
 /// The configuration of a pipeline that copies objects.

@@ -5,7 +5,7 @@ use driftless_core::endpoint::{OpenedSink, OpenedSource, PipelineOptions};
 use driftless_core::error::Result;
 
 use crate::config::{BackupConfig, Config, DestinationSettingsField, PipelineConfig};
-use crate::pipeline::mounted_replica;
+use crate::mounted_replica;
 use crate::state_dir::StateDir;
 
 impl Config {

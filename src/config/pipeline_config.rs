@@ -1,5 +1,7 @@
 //! Reads the keys of a pipeline. Checks that its two sides fit together.
 
+pub(super) mod backup_config;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,8 +15,8 @@ use driftless_teleport::filter::filter_rules::FilterRules;
 use driftless_teleport::filter::item_classes::ItemClass;
 use driftless_teleport::resource_name;
 
+use self::backup_config::BackupConfig;
 use crate::config::backend_selection::{self, DestinationSettingsField};
-use crate::config::backup_config::{self, BackupConfig};
 use crate::config::filter_rules;
 use crate::config::unreadable_source::UNKNOWN;
 use crate::registry::BackendRegistry;

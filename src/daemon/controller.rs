@@ -30,14 +30,15 @@ use crate::config::{Config, PipelineConfig};
 use crate::daemon::exit_policy::{self, ProcessStage};
 use crate::daemon::pipeline_failures::{PipelineFailures, log_failure};
 use crate::daemon::pipeline_runner::{OpenedPipelines, PipelineRoster, PipelineRosterEntry};
+use crate::daemon::primary_without_replica;
 use crate::daemon::verdict_monitor::ProtectionMonitor;
-use crate::daemon::{command_lock, primary_without_replica};
+use crate::pipeline::command_lock;
 use crate::pipeline::live_status::LiveStatus;
 use crate::pipeline::pipeline_builder::PipelineStopTokens;
-use crate::recovery::cluster_sites::ClusterSites;
-use crate::recovery::execute::PromotionReceipts;
-use crate::recovery::observe::{ClusterView, CommandEvidence};
-use crate::recovery::replication_direction::{self, ClusterDirections};
+use crate::sites::cluster_sites::ClusterSites;
+use crate::sites::observe::{ClusterView, CommandEvidence};
+use crate::sites::replication_direction::{self, ClusterDirections};
+use crate::sites::site_records::PromotionReceipts;
 
 /// How often to look for a command of this machine, and for a pipeline that has failed.
 const POLL: Duration = Duration::from_millis(100);

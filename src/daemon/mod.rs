@@ -2,7 +2,6 @@
 
 mod background_capture;
 mod clock_skew_repair;
-pub(crate) mod command_lock;
 mod consumer_group;
 pub(crate) mod controller;
 mod drift_monitor;

@@ -21,8 +21,8 @@ use crate::daemon::pipeline_runner::OpenedPipelines;
 use crate::pipeline::live_status::LiveStatus;
 use crate::pipeline::pipeline_builder::{PipelineStopTokens, halt_on};
 use crate::pipeline_ownership;
-use crate::recovery::cluster_sites::ClusterSites;
-use crate::recovery::replication_direction;
+use crate::sites::cluster_sites::ClusterSites;
+use crate::sites::replication_direction;
 
 /// Returns the pipelines that read the primary of `cluster` while it has no replica.
 pub(crate) fn readers(

@@ -23,8 +23,8 @@ use tokio::sync::OnceCell;
 
 use crate::config::{Config, NotifyConfig};
 use crate::pipeline::protection_overview::{self, ProtectionOverview};
+use crate::pipeline_ownership;
 use crate::verdict::ProtectionVerdict;
-use crate::{PromotionReceipt, pipeline_ownership};
 
 /// LIMIT: the longest pause between two attempts to reach the webhook.
 const LONGEST_PAUSE: Duration = Duration::from_secs(30);
@@ -87,16 +87,8 @@ impl WebhookPayload {
         }
     }
 
-    pub(crate) fn of_promotion(config: &Config, receipt: &PromotionReceipt) -> Self {
-        let side = if receipt.failback { "src" } else { "dst" };
-        let mut lines = vec![format!("Failed over. `{side}` is the primary now.")];
-        if !receipt.source_used {
-            lines.push(match &receipt.last_change {
-                Some(time) => format!("It has the state of {time}."),
-                None => "The age of its state is unknown.".to_owned(),
-            });
-        }
-        Self::new(config, "promotion", Timestamp::now(), &lines)
+    pub(crate) fn of_promotion(config: &Config, lines: &[String]) -> Self {
+        Self::new(config, "promotion", Timestamp::now(), lines)
     }
 
     pub(crate) fn test(config: &Config) -> Self {

@@ -28,8 +28,9 @@ use crate::objects::announced_recordings::{AnnouncedSessions, RecordingProgress}
 use crate::objects::listing_schedule::ObjectListingSchedule;
 use crate::objects::{OpenObjectPipeline, problem, warnings};
 use crate::pipeline::control_socket::{self, ControlRequest, ControlSocketServer};
-use crate::pipeline::live_status::{LiveStatus, ObjectReplicaStatus};
+use crate::pipeline::live_status::LiveStatus;
 use crate::pipeline::pipeline_builder::{self, PipelineStopTokens};
+use crate::state_dir::ObjectReplicaStatus;
 
 /// How often to poll the schedule, the announcements and the status.
 const POLL: Duration = Duration::from_millis(100);

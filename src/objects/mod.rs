@@ -28,7 +28,8 @@ use metrics::counter;
 
 use crate::config::{Config, ObjectPipelineConfig};
 use crate::known_folder::{FolderContents, KnownFolder};
-use crate::pipeline::live_status::{LiveStatus, ObjectReplicaStatus};
+use crate::pipeline::live_status::LiveStatus;
+use crate::state_dir::ObjectReplicaStatus;
 use crate::state_dir::StateDir;
 
 /// Both sides of a pipeline that copies objects.

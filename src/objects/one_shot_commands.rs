@@ -16,9 +16,9 @@ use crate::objects::continuous_sync::frontier;
 use crate::objects::{OpenObjectPipeline, preflight_checks, problem, warnings};
 use crate::pipeline::command_reports::{CloneReport, VerifyReport};
 use crate::pipeline::control_socket::{self, ControlRequest, LocalProcessState};
-use crate::pipeline::live_status::ObjectReplicaStatus;
 use crate::pipeline::pipeline_status::{PipelineState, PipelineStatus, positions};
 use crate::pipeline_ownership;
+use crate::state_dir::ObjectReplicaStatus;
 
 /// Copies all missing objects. The caller must own the pipeline.
 pub(crate) async fn copy_all(

@@ -4,11 +4,11 @@ use driftless_core::control_record::ControlRecord;
 use driftless_core::error::Result;
 use driftless_core::model::BrakeHold;
 use driftless_engine::engine_status::EngineStatus;
-use driftless_engine::status_reason::StatusReason;
 use driftless_engine::write_admission::{Overrides, WriteRefusal, admit};
 
+use crate::pipeline::live_status::HeldReplica;
 use crate::pipeline::open_pipeline::OpenPipeline;
-use crate::pipeline::pipeline_status::{PipelineState, PipelineStatus, was_consistent};
+use crate::pipeline::pipeline_status::was_consistent;
 use crate::pipeline::progress_probe::inspect;
 
 /// Changes the hold of a pipeline; see [`ControlRecord::edit_hold`].
@@ -29,13 +29,6 @@ pub(crate) async fn pending(route: &OpenPipeline) -> Result<Option<BrakeHold>> {
         .filter(|hold| hold.accepted.is_none()))
 }
 
-/// A hold in a replica whose pipeline has failed, and so cannot show it.
-#[derive(Clone, Debug)]
-pub(crate) struct HeldReplica {
-    pub hold: BrakeHold,
-    pub was_consistent: bool,
-}
-
 impl HeldReplica {
     /// Returns `None` unless a hold waits for a decision.
     pub(crate) async fn read(route: &OpenPipeline) -> Result<Option<Self>> {
@@ -47,17 +40,6 @@ impl HeldReplica {
             was_consistent: was_consistent(&record.frontier()),
         }))
     }
-}
-
-/// Makes `view` the status of a pipeline under this `hold`.
-pub(crate) fn show(view: &mut PipelineStatus, hold: BrakeHold) {
-    view.state = PipelineState::Held;
-    view.consistent = false;
-    view.lag_seconds = None;
-    view.lag_changes = None;
-    view.reasons = std::iter::once(StatusReason::Held(hold.into()))
-        .chain(view.reasons.iter().cloned())
-        .collect();
 }
 
 /// Fails if a running pipeline is held. For commands that would otherwise wait for it forever.

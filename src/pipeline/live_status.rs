@@ -1,8 +1,8 @@
 //! The status of a pipeline that this process has: the engine's, and beside it what only the program knows.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use driftless_core::model::BrakeHold;
 use driftless_engine::engine_status::{
     EngineStatus, EngineStatusHandle, PipelinePhase, PipelineProgress,
 };
@@ -10,8 +10,10 @@ use driftless_engine::status_reason::StatusReason;
 use driftless_lifecycle::ConfiguredSite;
 use parking_lot::Mutex;
 
-use super::brake_hold::{self, HeldReplica};
 use super::pipeline_status::{PipelineState, PipelineStatus};
+use crate::pipeline::pipeline_status::BackupStatus;
+use crate::pipeline::pipeline_status::show_hold;
+use crate::state_dir::ObjectReplicaStatus;
 
 /// The status of a pipeline, which other tasks can read. All clones share one status.
 #[derive(Clone, Debug)]
@@ -38,43 +40,6 @@ pub(crate) struct MonitorReports {
     pub held_replica: Option<HeldReplica>,
     /// The error that has ended the attempt before this one, if this is a retry.
     retried_error: Option<String>,
-}
-
-/// What is known of a replica of objects.
-#[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-pub struct ObjectReplicaStatus {
-    /// The replica has every object that the source had at this time, except those that are left out.
-    pub listed: Option<jiff::Timestamp>,
-    /// Number of objects that the last listing could not copy.
-    pub left_out: u64,
-    /// One sentence for each reason, with the first names.
-    pub warnings: Vec<String>,
-    /// Number of sessions that have ended, and whose recordings the source does not have yet.
-    pub awaited: u64,
-}
-
-/// How current the backup of a pipeline is.
-#[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-pub struct BackupStatus {
-    /// Whether the pipeline has a replica, too. If not, its lag is that of the backup.
-    pub has_replica: bool,
-    /// The time up to which the backup has every change; `None` until this process knows one.
-    pub complete: Option<jiff::Timestamp>,
-    /// The time from which on it has them without a gap. It may also have earlier periods.
-    pub earliest: Option<jiff::Timestamp>,
-    /// Whether its newest snapshot should hold a cluster, and has no item at all.
-    #[serde(default)]
-    pub is_empty: bool,
-    /// Whether another installation is production, so that a plain restore does not take this one's changes.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub is_branch: bool,
-    /// The time up to which it has the cluster's audit events and recordings, by the names of their pipelines.
-    pub members: BTreeMap<String, Option<jiff::Timestamp>>,
-    /// The damage before which a restore stops, unless the brake of a replica holds it.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub damage: Option<String>,
-    /// Why the last attempt has failed, or has left something out.
-    pub error: Option<String>,
 }
 
 impl LiveStatus {
@@ -124,7 +89,7 @@ impl LiveStatus {
             && matches!(view.state, PipelineState::Stopped | PipelineState::Starting)
         {
             view.was_consistent = replica.was_consistent;
-            brake_hold::show(&mut view, replica.hold);
+            show_hold(&mut view, replica.hold);
         }
         view
     }
@@ -194,6 +159,13 @@ impl LiveStatus {
             *progress = progress.only_counters();
         }
     }
+}
+
+/// A hold in a replica whose pipeline has failed, and so cannot show it.
+#[derive(Clone, Debug)]
+pub(crate) struct HeldReplica {
+    pub hold: BrakeHold,
+    pub was_consistent: bool,
 }
 
 #[cfg(test)]

@@ -29,11 +29,11 @@ use driftless_teleport::{audit, filter};
 use crate::config::SnapshotConfig;
 use crate::config::unreadable_source::{UNKNOWN, UnreadableSource};
 use crate::config::{Config, JournalEnablement, LaneCount, PipelineConfig};
-use crate::recovery::cluster_sites::ClusterSites;
-use crate::recovery::write_guard::{
+use crate::registry::{codec, converter, events};
+use crate::sites::cluster_sites::ClusterSites;
+use crate::sites::write_guard::{
     DestinationGuard, DestinationWritePermit, PrimaryOnlySource, ReplicaEnrollment,
 };
-use crate::registry::{codec, converter, events};
 use crate::state_dir::StateDir;
 
 /// A source of changes, and a store with the current rows of the same tables or keys. Both are unfiltered.

@@ -14,7 +14,6 @@ use driftless_core::source::BoxedFuture;
 use driftless_journal::relay::OtherCaptures;
 use driftless_lifecycle::TimelineId;
 
-use crate::backup::newest_entry_within;
 use crate::config::{AnyPipeline, BackupConfig, Config};
 use crate::pipeline::progress_probe::answer_within;
 
@@ -55,7 +54,7 @@ impl SharedCopies {
     }
 
     async fn backup_position(&self) -> Option<Checkpoint> {
-        let newest = newest_entry_within(self.backup.as_ref()?, self.limit).await?;
+        let newest = self.backup.as_ref()?.head_within(self.limit).await?;
         let is_same_timeline = newest.timeline() == self.timeline;
         Some(newest.last_change.filter(|_| is_same_timeline)?.position)
     }

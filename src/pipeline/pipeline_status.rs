@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::discriminant;
 
+use driftless_core::model::BrakeHold;
 use driftless_core::model::{Checkpoint, Position, TopicPartition, commit_time};
 use driftless_core::source::{CaptureMethod, PollingCaptureProfile};
 use driftless_core::telemetry::wait_registry;
@@ -14,9 +15,8 @@ use driftless_lifecycle::ConfiguredSite;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use crate::pipeline::live_status::{BackupStatus, ObjectReplicaStatus};
 use crate::pipeline::status_reasons::StatusReasons;
-use crate::verdict::ProtectionVerdict;
+use crate::state_dir::ObjectReplicaStatus;
 
 /// Follows the number in [`PipelineStatus::left_out`].
 pub(crate) const LEFT_OUT: &str = "changes were left out since the start, because the destination cannot hold them; the log of `run` says why";
@@ -335,14 +335,6 @@ pub(crate) fn was_consistent(frontier: &Checkpoint) -> bool {
     session_plan::was_consistent(all) && !session_plan::is_replaced(all)
 }
 
-/// The status of all pipelines of a process.
-#[derive(Clone, Debug, PartialEq, Serialize)]
-pub(crate) struct ProcessStatus {
-    pub verdict: ProtectionVerdict,
-    /// One entry for each pipeline, in the order of the configuration.
-    pub pipelines: Vec<PipelineStatus>,
-}
-
 /// Returns the reason why an operator cannot rely on a pipeline yet, in one line, or `None` if the pipeline is ready.
 /// `budget` is the lag that the configuration allows.
 pub(crate) fn unready(status: &EngineStatus, budget: std::time::Duration) -> Option<String> {
@@ -521,6 +513,41 @@ fn because(why: &str, reason: &StatusReasons) -> String {
     } else {
         format!("{why}: {reason}")
     }
+}
+
+/// How current the backup of a pipeline is.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BackupStatus {
+    /// Whether the pipeline has a replica, too. If not, its lag is that of the backup.
+    pub has_replica: bool,
+    /// The time up to which the backup has every change; `None` until this process knows one.
+    pub complete: Option<jiff::Timestamp>,
+    /// The time from which on it has them without a gap. It may also have earlier periods.
+    pub earliest: Option<jiff::Timestamp>,
+    /// Whether its newest snapshot should hold a cluster, and has no item at all.
+    #[serde(default)]
+    pub is_empty: bool,
+    /// Whether another installation is production, so that a plain restore does not take this one's changes.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_branch: bool,
+    /// The time up to which it has the cluster's audit events and recordings, by the names of their pipelines.
+    pub members: BTreeMap<String, Option<jiff::Timestamp>>,
+    /// The damage before which a restore stops, unless the brake of a replica holds it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub damage: Option<String>,
+    /// Why the last attempt has failed, or has left something out.
+    pub error: Option<String>,
+}
+
+/// Makes `view` the status of a pipeline under this `hold`.
+pub(crate) fn show_hold(view: &mut PipelineStatus, hold: BrakeHold) {
+    view.state = PipelineState::Held;
+    view.consistent = false;
+    view.lag_seconds = None;
+    view.lag_changes = None;
+    view.reasons = std::iter::once(StatusReason::Held(hold.into()))
+        .chain(view.reasons.iter().cloned())
+        .collect();
 }
 
 #[cfg(test)]

@@ -26,7 +26,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use crate::backup::replaced_keys::SavedCopyKey;
+use crate::pipeline::replaced_keys::SavedCopyKey;
 use crate::state_dir::{StateDir, unusable};
 
 /// The name of the file, in the pipeline's directory for local state.

@@ -21,7 +21,7 @@ use serde::Serialize;
 use crate::config::{AnyPipeline, Config};
 use crate::pipeline::control_socket::{self, ControlRequest};
 use crate::pipeline::source_readers::{self, ReadOnlyJournal, unread};
-use crate::recovery::replication_direction;
+use crate::sites::replication_direction;
 use crate::state_dir::StateDir;
 
 /// The contents of a journal.

@@ -1,5 +1,7 @@
 //! Point-in-time recovery: finds a moment in a journal, and writes its state or its changes to a destination.
 
+pub(crate) mod backup_history;
+pub(crate) mod history;
 pub(crate) mod history_writer;
 pub(crate) mod journal_inspection;
 pub(crate) mod replay;

@@ -9,7 +9,7 @@ use jiff::Timestamp;
 use crate::config::{AnyPipeline, Config};
 use crate::pipeline::source_readers;
 use crate::pitr::time_resolver::JournalHistory;
-use crate::recovery::replication_direction::readers_by_timeline;
+use crate::sites::replication_direction::readers_by_timeline;
 
 /// The times between two moments, both included.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -20,15 +20,14 @@ use driftless_lifecycle::{Timeline, TimelineName, TimelineSpan, TimelineTree};
 use jiff::Timestamp;
 use tokio::time::timeout;
 
-use crate::backup::newest_entry_within;
-use crate::backup::{backup_history, writers};
 use crate::config::{AnyPipeline, BackupConfig, Config, PipelineConfig};
 use crate::pipeline::control_socket::{self, LocalProcessState};
 use crate::pipeline::pipeline_status::PipelineState;
 use crate::pipeline::source_readers::{self, ReadOnlyJournal, usual_delay};
+use crate::pitr::backup_history;
 use crate::pitr::history_writer::seek;
 use crate::pitr::journal_inspection::HistoryBound;
-use crate::recovery::replication_direction::readers_by_timeline;
+use crate::sites::replication_direction::readers_by_timeline;
 use crate::state_dir::{ObservedPeriods, StateDir};
 
 /// Who has chosen a time.
@@ -135,7 +134,7 @@ impl BackupHistory {
 
         let claims = head.iter().flat_map(BackupEntryManifest::claims);
         let mut known: Vec<_> = claims.map(|claim| claim.timeline.clone()).collect();
-        for writer in writers(config, &backup) {
+        for writer in config.writers_of(&backup) {
             known.extend(known_timelines(config, &writer));
         }
         Ok(Self {
@@ -487,7 +486,10 @@ pub(crate) async fn newest_backup_entry(
         return Ok(None);
     };
 
-    Ok(newest_entry_within(&backup.open()?, config.timing.limits.answer).await)
+    Ok(backup
+        .open()?
+        .head_within(config.timing.limits.answer)
+        .await)
 }
 
 /// Adds to an `error` about the journal of `reader` that there is a backup, if there is one.

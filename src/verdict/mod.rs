@@ -1,15 +1,24 @@
 //! The one answer to "is the cluster protected?". `status`, the page, the metrics and `notify` all show it.
 
 mod pipeline_safeguards;
+/// The status of all pipelines of a process.
+#[derive(Clone, Debug, PartialEq, Serialize)]
+pub(crate) struct ProcessStatus {
+    pub verdict: ProtectionVerdict,
+    /// One entry for each pipeline, in the order of the configuration.
+    pub pipelines: Vec<PipelineStatus>,
+}
+
 #[cfg(test)]
 mod tests;
 mod verdict_rules;
 
-use std::fmt;
+use crate::pipeline::pipeline_status::PipelineStatus;
+pub use crate::state_dir::{CopyKind, ProtectionLevel};
 
 use driftless_core::error::RemedyCommand;
 use jiff::Timestamp;
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 
 pub(crate) use pipeline_safeguards::{DestinationRole, PipelineSafeguards};
 pub(crate) use verdict_rules::{LOOK, OLD_BACKUP, judge};
@@ -28,20 +37,6 @@ pub struct ProtectionVerdict {
     /// Whether all of it is another process's to report.
     #[serde(skip)]
     pub(crate) is_delegated: bool,
-}
-
-/// How well a cluster is protected, from the best to the worst.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum ProtectionLevel {
-    /// Every copy that the configuration asks for is complete and current.
-    Protected,
-    /// Nothing is known to be wrong, but a process of another machine runs the pipelines. Only that one can tell.
-    Unknown,
-    /// The cluster can be recovered, but something needs a person.
-    Degraded,
-    /// There is no good copy, or new changes reach none.
-    Unprotected,
 }
 
 /// One reason why a cluster is not protected.
@@ -110,52 +105,6 @@ pub struct RecoverableCopy {
     pub from: CopyKind,
     /// The time up to which it has every change; null if this machine does not know.
     pub at: Option<Timestamp>,
-}
-
-/// Where a state can be recovered from.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum CopyKind {
-    /// By `promote`.
-    Replica,
-    /// By `promote` with the configuration of the topic's appliers.
-    Topic,
-    /// By `restore`.
-    Backup,
-}
-
-impl ProtectionLevel {
-    /// All levels.
-    pub const ALL: [Self; 4] = [
-        Self::Protected,
-        Self::Unknown,
-        Self::Degraded,
-        Self::Unprotected,
-    ];
-
-    /// Returns the name in JSON and in metrics.
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::Protected => "protected",
-            Self::Unknown => "unknown",
-            Self::Degraded => "degraded",
-            Self::Unprotected => "unprotected",
-        }
-    }
-}
-
-/// Writes the word that begins a message.
-impl fmt::Display for ProtectionLevel {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (first, rest) = self.name().split_at(1);
-        write!(f, "{}{rest}", first.to_uppercase())
-    }
-}
-
-impl fmt::Display for CopyKind {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.serialize(f)
-    }
 }
 
 impl ProtectionVerdict {

@@ -10,7 +10,7 @@ use super::ConcernKind::*;
 use super::ProtectionLevel::{Degraded, Protected, Unknown, Unprotected};
 use super::pipeline_safeguards::DestinationRole;
 use super::*;
-use crate::pipeline::live_status::BackupStatus;
+use crate::pipeline::pipeline_status::BackupStatus;
 use crate::pipeline::pipeline_status::{PipelineState, PipelineStatus};
 
 const NOW: Timestamp = Timestamp::constant(1_800_000_000, 0);

@@ -382,6 +382,12 @@ impl BackupRepository {
         Ok(self.hashed_head().await?.map(|(entry, _)| entry))
     }
 
+    /// Returns the last entry, if there is one and the bucket answers within `limit`.
+    pub async fn head_within(&self, limit: Duration) -> Option<BackupEntryManifest> {
+        let asked = tokio::time::timeout(limit, Box::pin(self.head())).await;
+        asked.ok()?.ok()?
+    }
+
     pub(crate) async fn hashed_head(&self) -> Result<Option<(BackupEntryManifest, String)>> {
         Ok(self.recent(&self.parts().await?, 1).await?.pop())
     }

@@ -19,8 +19,8 @@ use serde_json::json;
 use super::{COLUMNS, TerminalStyle, UserMessage, refusal};
 use crate::cli::{command_receipts, replay_command, restore, result_printer};
 use crate::pipeline::command_reports::ReplayReport;
-use crate::pipeline::live_status::BackupStatus;
-use crate::pipeline::pipeline_status::ProcessStatus;
+use crate::pipeline::pipeline_status::BackupStatus;
+use crate::verdict::ProcessStatus;
 use crate::verdict::{PipelineSafeguards, judge};
 use crate::{
     BrakeHoldPreview, CheckResult, FailbackReport, HeldChanges, OperatorStep, OverwrittenItems,

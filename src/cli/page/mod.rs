@@ -21,7 +21,7 @@ use self::recovery_window_chart::recovery_window;
 use self::site_cards::sites;
 use self::status_page_history::StatusPageHistory;
 use crate::cli::result_printer::number;
-use crate::pipeline::live_status::BackupStatus;
+use crate::pipeline::pipeline_status::BackupStatus;
 use crate::pipeline::pipeline_status::{PipelineState, reasons, unready};
 use crate::pipeline::protection_overview::{self, ProtectionOverview};
 use crate::pipeline::status_reasons::StatusReasons;

@@ -6,7 +6,7 @@ use driftless_lifecycle::{TimelineFork, TimelineForkCause};
 use serde::Serialize;
 
 use super::span;
-use crate::pipeline::live_status::BackupStatus;
+use crate::pipeline::pipeline_status::BackupStatus;
 use crate::pitr::restorable_periods::{HistoryPeriods, TimePeriod, without};
 
 const SECOND: UnixMicros = 1_000_000;

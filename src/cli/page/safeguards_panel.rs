@@ -9,7 +9,7 @@ use minijinja::{Value, context};
 use super::span;
 use crate::cli::result_printer::number;
 use crate::config::AnyPipeline;
-use crate::pipeline::live_status::BackupStatus;
+use crate::pipeline::pipeline_status::BackupStatus;
 use crate::pipeline::protection_overview::{ClassChangeCount, ProtectionOverview};
 use crate::verdict::OLD_BACKUP;
 

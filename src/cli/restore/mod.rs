@@ -36,8 +36,8 @@ use crate::pipeline::command_reports::RestoreReport;
 use crate::pitr::journal_inspection::HistoryBound;
 use crate::pitr::restore::{RestoreWriteOptions, restore};
 use crate::pitr::time_resolver::{BackupHistory, DefaultRecoveryPoint};
-use crate::recovery::replication_direction::refuse_one_way;
 use crate::registry::codec;
+use crate::sites::replication_direction::refuse_one_way;
 
 /// One run of the command.
 struct RestoreRun<'a> {

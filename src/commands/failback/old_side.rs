@@ -4,6 +4,9 @@
 //! larger than this machine's disk, so only the rows that the failback replaces or removes are saved. Audit events and
 //! recordings need no copy: a failback only adds to them.
 
+mod differing_rows;
+mod item_differences;
+
 use std::collections::BTreeMap;
 use std::io::{BufWriter, Write as _};
 use std::path::PathBuf;
@@ -17,12 +20,11 @@ use driftless_core::telemetry::wait_registry::waiting;
 use driftless_lifecycle::TimelineId;
 use serde::{Deserialize, Serialize};
 
-use super::{differing_rows, item_differences};
-use crate::backup::replaced_keys::{self, SavedCopyKey};
 use crate::backup::{ReplacedRows, save_replaced_rows};
-use crate::commands::history::item_selection::HistoryRowReader;
 use crate::config::Config;
 use crate::pipeline::open_pipeline::OpenPipeline;
+use crate::pipeline::replaced_keys::{self, SavedCopyKey};
+use crate::pitr::history::item_selection::HistoryRowReader;
 use crate::state_dir::{StateDir, unusable};
 
 /// What a failback has found on the old side before its first write. Field names are stable: scripts read them.

@@ -101,7 +101,16 @@ impl PromotedDestinations {
         if let Err(error) = self.config.notify.require_readable() {
             tracing::warn!(%error, "nobody may be told of this promotion");
         }
-        let notice = WebhookPayload::of_promotion(&self.config, receipt);
+        let side = if receipt.failback { "src" } else { "dst" };
+        let mut lines = vec![format!("Failed over. `{side}` is the primary now.")];
+        if !receipt.source_used {
+            lines.push(match &receipt.last_change {
+                Some(time) => format!("It has the state of {time}."),
+                None => "The age of its state is unknown.".to_owned(),
+            });
+        }
+
+        let notice = WebhookPayload::of_promotion(&self.config, &lines);
         WebhookNotifier::new(&self.config)
             .deliver_briefly(&notice)
             .await;

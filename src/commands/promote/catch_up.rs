@@ -1,5 +1,8 @@
 //! Lets the copies catch up before a promotion. If the source is used, also compares both sides.
 
+mod planned_failover;
+mod shortcut;
+
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -16,8 +19,9 @@ use driftless_engine::write_admission::{Overrides, WriteRefusal, admit};
 use futures_util::future::{join_all, try_join_all};
 use parking_lot::Mutex;
 
-use super::catch_up_shortcut::{is_still_up_to_date, is_up_to_date};
-use super::{PromotionCandidate, StopServers, planned_failover};
+pub use self::planned_failover::StopServers;
+use self::shortcut::{is_still_up_to_date, is_up_to_date};
+use super::PromotionCandidate;
 use crate::commands::promote::PromotionReceipt;
 use crate::config::{Config, LaneCount, PipelineConfig};
 use crate::daemon::pipeline_runner::OpenedPipelines;

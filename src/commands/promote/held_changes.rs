@@ -19,7 +19,7 @@ use crate::backup::damage_scanner;
 use crate::commands::resume::{self, HeldChanges};
 use crate::commands::rewind_review::{JournalWithEncoding, RewindReviewer, StateAge};
 use crate::config::{BackupConfig, Config, PipelineConfig};
-use crate::daemon::command_lock::own;
+use crate::pipeline::command_lock::own;
 use crate::pipeline::command_reports::some_of;
 use crate::pipeline::lane_writer::LaneWriter;
 use crate::pipeline::open_pipeline::OpenPipeline;

@@ -14,13 +14,13 @@ use futures_util::future::try_join_all;
 use super::PromotionCandidate;
 use crate::commands::promote::{PromotionReceipt, contents};
 use crate::config::Config;
-use crate::daemon::command_lock::own;
+use crate::pipeline::command_lock::own;
 use crate::pipeline::open_pipeline::OpenPipeline;
 use crate::pipeline::pipeline_status::was_consistent;
 use crate::pipeline::source_readers::unchosen_readers;
 use crate::pipeline::{progress_probe, schema_sync};
 use crate::pipeline_ownership::PipelineOwnership;
-use crate::recovery::execute::{PromotionReceipts, fence, release};
+use crate::sites::site_records::{PromotionReceipts, fence, release};
 
 /// Fences every writer, records the new timelines, and removes the pipelines' records. `has_run` says whether the
 /// replicas have changed since the receipts were made. Calls `done` with each receipt.

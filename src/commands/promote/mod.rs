@@ -2,7 +2,7 @@
 //!
 //! 1. Check: can the source be trusted, is the replica complete, can an auth server start on it? `--dry-run` ends here.
 //! 2. Pause the process that runs the pipeline, and copy the remaining changes from the source or the journal.
-//! 3. Compare both sides, if the source is used. A [`planned_failover`] failover only now has the auth servers stopped.
+//! 3. Compare both sides, if the source is used. A planned failover only now has the auth servers stopped.
 //! 4. Fence: claim every lane, so that no earlier process can write any more.
 //! 5. Record the new timeline, so that no later process writes there.
 //! 6. Remove the pipeline's records.
@@ -39,7 +39,7 @@ use crate::commands::promote::catch_up::catch_up;
 use crate::commands::promote::mark_primary::{drop_slot, seal};
 use crate::commands::{standby_check, status};
 use crate::config::{BackupKeyring, Config, PipelineConfig, SnapshotConfig};
-use crate::daemon::command_lock::CommandLock;
+use crate::pipeline::command_lock::CommandLock;
 use crate::pipeline::open_pipeline::OpenPipeline;
 use crate::pipeline::pipeline_status::{LEFT_OUT, PipelineState, PipelineStatus, was_consistent};
 use crate::pipeline::progress_probe::{self, ObservedPipelineRecord};
@@ -48,24 +48,22 @@ use crate::pipeline::source_readers;
 use crate::pipeline::status_reasons::StatusReasons;
 use crate::pipeline_ownership;
 use crate::pitr::time_resolver::{earliest_commit, last_proven_time};
-use crate::recovery::execute::release;
-use crate::recovery::observe::{ClusterView, CommandEvidence};
+use crate::sites::observe::{ClusterView, CommandEvidence};
+use crate::sites::site_records::release;
 
 pub use self::after_promotion::{PromotedDestinations, RunningClusterEvidence};
+pub use self::catch_up::StopServers;
 pub use self::operator_steps::OperatorStep;
-pub use self::planned_failover::StopServers;
 pub use self::promotion_receipt::{PromotionReceipt, ReplicaObjectCounts};
 
 mod address_change_guard;
 mod after_promotion;
 pub(crate) mod catch_up;
-mod catch_up_shortcut;
 mod held_changes;
 pub(crate) mod mark_primary;
 pub(crate) mod object_promotion;
 pub(crate) mod operator_steps;
 mod outdated_replica;
-mod planned_failover;
 mod promotion_receipt;
 mod replica_objections;
 mod rewind;

@@ -15,7 +15,7 @@ use crate::commands::resume::HeldChanges;
 use crate::config::PipelineConfig;
 use crate::pipeline::replaced_items::OverwrittenItems;
 use crate::pipeline::source_health::SourceHealth;
-use crate::recovery::observe::ClusterView;
+use crate::sites::observe::ClusterView;
 
 /// What a promotion did, or would do. Field names are stable: scripts read them.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]

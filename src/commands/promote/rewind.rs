@@ -16,19 +16,21 @@ use tokio_util::sync::CancellationToken;
 use tracing::instrument::WithSubscriber as _;
 use tracing::subscriber::NoSubscriber;
 
-use crate::backup::{ReplacedRows, backup_history, replaced_keys, save_replaced_rows};
+use crate::backup::{ReplacedRows, save_replaced_rows};
 use crate::commands::promote::FailoverOptions;
 use crate::commands::rewind_review::{
     JournalWithEncoding, RewindReviewer, add_kept, scratch_route,
 };
 use crate::config::{BackupConfig, Config, PipelineConfig};
-use crate::daemon::command_lock::own;
+use crate::pipeline::command_lock::own;
 use crate::pipeline::live_status::LiveStatus;
 use crate::pipeline::open_pipeline::OpenPipeline;
 use crate::pipeline::replaced_items::{OverwrittenItems, ReplicaOnlyItemFinder};
+use crate::pipeline::replaced_keys;
 use crate::pipeline::scratch_folder::ScratchFolder;
 use crate::pipeline::source_readers::ReadOnlyJournal;
 use crate::pipeline::{brake_hold, clone_once, pipeline_builder, progress_probe};
+use crate::pitr::backup_history;
 use crate::pitr::journal_inspection::HistoryBound;
 use crate::pitr::restore::{RestoreWriteOptions, restore};
 use crate::pitr::time_resolver::{BackupHistory, RecoveryTimeOrigin, offer_backup, own_journal};

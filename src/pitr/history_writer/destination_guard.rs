@@ -18,7 +18,7 @@ use driftless_teleport::filter::{FilterDecision, ItemFilter, item_classes};
 
 use super::HistoryWriteRun;
 use crate::pipeline::open_pipeline::OpenPipeline;
-use crate::recovery::execute::claims;
+use crate::sites::site_records::claims;
 
 impl HistoryWriteRun<'_> {
     /// Fails if this command must not write to the destination. `begins` is false for a resumed run.

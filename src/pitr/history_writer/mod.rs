@@ -30,7 +30,7 @@ use crate::pipeline::pipeline_builder::{self, halt_on};
 use crate::pipeline::source_readers::ReadOnlyJournal;
 use crate::pipeline_ownership;
 use crate::pitr::journal_inspection::HistoryBound;
-use crate::recovery::execute::claims;
+use crate::sites::site_records::claims;
 use crate::state_dir::StateDir;
 
 /// A replay or restore of one pipeline.

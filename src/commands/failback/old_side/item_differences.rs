@@ -19,15 +19,15 @@ use driftless_core::timing_settings::wall_clock;
 use driftless_journal::relay::blocking;
 use driftless_teleport::{resource_name, resource_undo};
 
-use super::old_side::SavedOldSide;
-use crate::commands::history::show::each_item;
+use super::SavedOldSide;
 use crate::config::{AnyPipeline, Config};
 use crate::pipeline::open_pipeline::OpenPipeline;
 use crate::pipeline::pipeline_builder;
 use crate::pipeline::replaced_items::{hash, is_passing, may_hold_credentials};
 use crate::pipeline::source_readers::ReadOnlyJournal;
+use crate::pitr::history::show::each_item;
 use crate::pitr::journal_inspection::HistoryBound;
-use crate::recovery::replication_direction::readers_by_timeline;
+use crate::sites::replication_direction::readers_by_timeline;
 
 type ItemKeys = BTreeSet<Vec<u8>>;
 

@@ -26,8 +26,8 @@ use crate::config::{AnyPipeline, Config};
 use crate::pipeline::source_readers::ReadOnlyJournal;
 use crate::pitr::history_writer::seek;
 use crate::pitr::journal_inspection::HistoryBound;
-use crate::recovery::replication_direction::primary_of;
 use crate::registry;
+use crate::sites::replication_direction::primary_of;
 
 /// What a journal knows of the selected items at one moment.
 #[derive(Default)]

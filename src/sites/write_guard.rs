@@ -18,9 +18,9 @@ use driftless_lifecycle::{
 use driftless_teleport::live_cluster_guard::RunningClusterDetector;
 use driftless_teleport::test_cluster_check::TestClusterCheck;
 
-use crate::recovery::cluster_sites::ClusterSites;
-use crate::recovery::execute::PromotionReceipts;
-use crate::recovery::observe::{CommandEvidence, own_record};
+use crate::sites::cluster_sites::ClusterSites;
+use crate::sites::observe::{CommandEvidence, own_record};
+use crate::sites::site_records::PromotionReceipts;
 
 /// Why a pipeline may write to its destination.
 #[derive(Clone)]

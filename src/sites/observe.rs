@@ -25,7 +25,7 @@ use uuid::Uuid;
 
 use crate::config::BackupConfig;
 use crate::pipeline_ownership;
-use crate::recovery::cluster_sites::ClusterSites;
+use crate::sites::cluster_sites::ClusterSites;
 use crate::state_dir::TopologyCache;
 
 /// A cluster, as it was seen at one moment.

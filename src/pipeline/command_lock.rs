@@ -85,7 +85,7 @@ impl CommandLock {
 ///
 /// # Errors
 /// Config, if the folder cannot be used.
-pub(super) fn begin_term(folder: &StateDir) -> Result<Option<File>> {
+pub(crate) fn begin_term(folder: &StateDir) -> Result<Option<File>> {
     folder.make()?;
     let file = folder.open(TERM)?;
     match file.try_lock_shared() {
@@ -96,7 +96,7 @@ pub(super) fn begin_term(folder: &StateDir) -> Result<Option<File>> {
 }
 
 /// Whether a command has the cluster with this folder.
-pub(super) fn is_held(folder: &StateDir) -> bool {
+pub(crate) fn is_held(folder: &StateDir) -> bool {
     let file = File::open(folder.file(COMMAND));
     file.is_ok_and(|file| matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock)))
 }

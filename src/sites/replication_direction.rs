@@ -16,7 +16,7 @@ use crate::config::{
     AnyPipeline, Config, FilterRules, LaneCount, ObjectPipelineConfig, PipelineConfig,
     SnapshotConfig,
 };
-use crate::recovery::cluster_sites::ClusterSites;
+use crate::sites::cluster_sites::ClusterSites;
 
 /// The direction of each cluster, by [`PipelineConfig::cluster_name`].
 pub(crate) type ClusterDirections = BTreeMap<String, ReplicationDirection>;

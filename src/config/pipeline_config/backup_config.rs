@@ -74,7 +74,7 @@ impl ObjectPipelineEndpoints {
 }
 
 /// Whether a pipeline stays out of its cluster's backup.
-pub(super) fn is_declined(pipeline: &ConfigSection<'_>) -> bool {
+pub(in crate::config) fn is_declined(pipeline: &ConfigSection<'_>) -> bool {
     pipeline.is("backup", false)
 }
 
@@ -82,7 +82,7 @@ pub(super) fn is_declined(pipeline: &ConfigSection<'_>) -> bool {
 ///
 /// # Errors
 /// Config, if one without a destination finds no such backup.
-pub(super) fn enroll_members(
+pub(in crate::config) fn enroll_members(
     config: &mut Config,
     objects: Vec<ObjectPipelineEndpoints>,
     declined: &[String],
@@ -191,7 +191,7 @@ impl BackupConfig {
     }
 }
 
-pub(super) fn read(pipeline: &ConfigSection<'_>) -> Result<Option<BackupConfig>> {
+pub(in crate::config) fn read(pipeline: &ConfigSection<'_>) -> Result<Option<BackupConfig>> {
     if is_declined(pipeline) {
         return Ok(None);
     }

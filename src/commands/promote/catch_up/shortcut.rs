@@ -8,8 +8,8 @@ use driftless_core::live_cluster_guard::LiveClusterGuard as _;
 use driftless_core::model::Checkpoint;
 use driftless_engine::session_plan::SessionPlan;
 
-use super::PromotionReceipt;
-use super::catch_up::left_out_warning;
+use super::left_out_warning;
+use crate::commands::promote::PromotionReceipt;
 use crate::pipeline::open_pipeline::OpenPipeline;
 use crate::pipeline::pipeline_status::was_consistent;
 use crate::pipeline::{brake_hold, progress_probe, verify};

@@ -12,8 +12,8 @@ use driftless_core::timing_settings::wall_clock;
 use driftless_engine::preflight::holds_records;
 use futures_util::future::try_join_all;
 
-use super::catch_up::{PromotionCatchUpGoal, compare, wait_for_goal};
-use super::source_probe;
+use super::{PromotionCatchUpGoal, compare, wait_for_goal};
+use crate::commands::promote::source_probe;
 use crate::config::Config;
 use crate::pipeline::live_status::LiveStatus;
 use crate::pipeline::open_pipeline::OpenPipeline;

@@ -13,8 +13,8 @@ use driftless_core::model::{LaneClaim, LaneRecord, OwnerId, PipelineId, Pipeline
 use driftless_lifecycle::{ConfiguredSite, SiteRecord, SiteRecordReading, TransitionAction};
 use serde_json::Value;
 
-use crate::recovery::cluster_sites::ClusterSites;
-use crate::recovery::observe::ClusterView;
+use crate::sites::cluster_sites::ClusterSites;
+use crate::sites::observe::ClusterView;
 
 /// Pause between two attempts to claim the lanes.
 const POLL: Duration = Duration::from_millis(50);
