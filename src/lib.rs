@@ -25,8 +25,10 @@ mod objects;
 mod pipeline;
 mod pipeline_ownership;
 mod pitr;
+mod recovery;
 mod registry;
 mod replicator;
+mod service_setup;
 mod sites;
 mod state_dir;
 mod verdict;
@@ -44,6 +46,7 @@ pub use driftless_teleport::rewind_review::{
 pub use tokio_util::sync::CancellationToken;
 
 pub use self::backup::OnDemandBackup;
+pub use self::commands::cluster_confirmation::RunningClusterEvidence;
 pub use self::commands::failback::FailbackReport;
 pub use self::commands::failback::old_side::{SavedCopy, SavedOldSide};
 pub use self::commands::failover::PreparedFailover;
@@ -51,9 +54,8 @@ pub use self::commands::gate::StartupGateDecision;
 pub use self::commands::pipeline_job::{PipelineJob, VerifyOptions};
 pub use self::commands::promote::{
     FailoverOptions, OperatorStep, PromotedDestinations, PromotionReceipt, ReplicaObjectCounts,
-    RunningClusterEvidence, StopServers,
+    StopServers,
 };
-pub use self::commands::restore_site::{RestoreOptions, SiteRestoreReport};
 pub use self::commands::resume::{BrakeHoldPreview, HeldChanges, PreparedResume};
 pub use self::config::{Config, PipelineConfig};
 pub use self::pipeline::command_reports::{CheckResult, CloneReport, RestoreReport, VerifyReport};
@@ -62,6 +64,7 @@ pub use self::pipeline::replaced_items::OverwrittenItems;
 pub use self::pipeline::replaced_keys::SavedCopyKey;
 pub use self::pipeline::source_health::SourceHealth;
 pub use self::pipeline::status_reasons::StatusReasons;
+pub use self::recovery::restore::{MemberRestoreReport, RestoreOptions, SiteRestoreReport};
 pub use self::registry::BackendRegistry;
 pub use self::replicator::Replicator;
 pub use self::verdict::{

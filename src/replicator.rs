@@ -18,7 +18,6 @@ use crate::commands::failover::PreparedFailover;
 use crate::commands::gate::{self, StartupGateDecision};
 use crate::commands::pipeline_job::{PipelineJob, VerifyOptions};
 use crate::commands::promote::FailoverOptions;
-use crate::commands::restore_site::{RestoreOptions, SiteRestoreReport, restore_cluster};
 use crate::commands::resume::{HeldChanges, PreparedResume};
 use crate::commands::{check, forget, status};
 use crate::config::Config;
@@ -29,6 +28,7 @@ use crate::pipeline::command_reports::{CheckResult, CloneReport, VerifyReport};
 use crate::pipeline::live_status::LiveStatus;
 use crate::pipeline::pipeline_status::{PipelineState, PipelineStatus};
 use crate::pipeline::{control_socket, source_readers};
+use crate::recovery::restore::{RestoreOptions, SiteRestoreReport, restore_in_place};
 use crate::sites::cluster_sites::ClusterSites;
 use crate::sites::observe::ClusterView;
 use crate::sites::replication_direction::{self, ClusterDirections};
@@ -517,7 +517,7 @@ impl Replicator {
     /// # }
     /// ```
     pub async fn restore(&self, options: RestoreOptions) -> Result<SiteRestoreReport> {
-        Box::pin(restore_cluster(&self.written, options)).await
+        Box::pin(restore_in_place(&self.written, options)).await
     }
 
     /// Removes the checkpoints, slots and journals of the pipelines. First calls `confirm` with the folders

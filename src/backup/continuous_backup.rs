@@ -282,7 +282,7 @@ impl ContinuousBackup {
         complete: Option<Timestamp>,
         problems: &mut Vec<String>,
     ) -> Result<Option<BackedUpPeriod>> {
-        let (files, unread) = extra_file_backup::read(&self.backup.files).await;
+        let (files, unread) = extra_file_backup::read_all(&self.config, &self.backup).await;
         problems.extend(unread.first().map(Error::to_string));
 
         let replica = self

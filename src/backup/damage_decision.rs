@@ -8,9 +8,10 @@ use driftless_backup::BackedUpBrakeState;
 use driftless_core::model::{BrakeHold, DetectedDamage, commit_time};
 use driftless_engine::engine_status::EngineStatus;
 use driftless_engine::session_plan;
+use driftless_lifecycle::recovery_point::merge_holds;
 use jiff::Timestamp;
 
-use super::damage_scanner::{DamageReport, OperatorAcceptedDamage, merged};
+use super::damage_scanner::{DamageReport, OperatorAcceptedDamage};
 
 /// Commit times may be rounded down by this much.
 const ROUNDING: Duration = Duration::from_secs(1);
@@ -96,7 +97,12 @@ impl DamageCheckedRange {
             self.apply_consent(brake, verdict, replica, complete);
         }
         if let Some(hold) = replica.hold.clone().filter(|hold| hold.accepted.is_none()) {
-            brake.hold = brake.hold.take().into_iter().chain([hold]).reduce(merged);
+            brake.hold = brake
+                .hold
+                .take()
+                .into_iter()
+                .chain([hold])
+                .reduce(merge_holds);
         }
     }
 

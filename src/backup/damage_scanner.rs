@@ -18,15 +18,13 @@ use driftless_journal::relay::blocking;
 use driftless_journal::{
     JournalDisk, JournalEventRecord, JournalKeyring, JournalReadOutcome, JournalReader, snapshots,
 };
+use driftless_lifecycle::recovery_point::{RECORDED_DAMAGES, merge_holds};
 use jiff::Timestamp;
 use parking_lot::Mutex;
 
 use crate::config::AnyPipeline;
 use crate::pipeline::source_readers::ReadOnlyJournal;
 use crate::registry::damage_policy;
-
-/// LIMIT: further kinds of damage that a manifest names.
-const RECORDED_DAMAGES: usize = 16;
 
 /// What the brake has found in a journal, or in one snapshot.
 #[derive(Clone)]
@@ -162,7 +160,7 @@ impl DamageReport {
             .iter()
             .filter(|trip| Some(trip.since) > passed && !is_outdated(trip))
             .map(redated)
-            .reduce(merged)
+            .reduce(merge_holds)
     }
 
     /// Adds this verdict to the one in a manifest. The changes up to `passed` are accepted, and the journal has all up
@@ -191,7 +189,7 @@ impl DamageReport {
             .into_iter()
             .flatten()
             .filter(|hold| Some(hold.since) > passed)
-            .reduce(merged);
+            .reduce(merge_holds);
 
         let Some(mut newest) = self.newest.clone() else {
             return;
@@ -238,23 +236,6 @@ fn dated(
         before,
         ..BrakeHold::naming(damages, since)?
     })
-}
-
-/// Returns one hold that names the damage of both, from the earlier beginning to the later end.
-pub(super) fn merged(first: BrakeHold, next: BrakeHold) -> BrakeHold {
-    let mut all = HeldDamageBacklog::default();
-    first
-        .named()
-        .chain(next.named())
-        .for_each(|damage| all.note(damage.clone()));
-
-    let before = first.before.into_iter().chain(next.before).min();
-    let hold =
-        dated(all.damages, before, first.since.max(next.since)).expect("a hold names some damage");
-    BrakeHold {
-        gap_in: first.gap_in.or(next.gap_in),
-        ..hold
-    }
 }
 
 /// Returns the rules for the changes that `pipeline` captures.
@@ -523,20 +504,9 @@ impl JournalDamageScanner {
             begun
                 .into_iter()
                 .chain(dated(all.damages, hold.before, hold.since))
-                .reduce(merged),
+                .reduce(merge_holds),
         );
     }
-}
-
-/// Returns one hold for all [`disasters`].
-pub(crate) async fn first_hold(
-    log: ReadOnlyJournal,
-    rules: DamageBrakeRules,
-    passed: Option<Timestamp>,
-    consent: OperatorAcceptedDamage,
-) -> Result<Option<BrakeHold>> {
-    let found = disasters(log, rules, passed, consent).await?;
-    Ok(found.into_iter().reduce(merged))
 }
 
 /// Returns the disasters in `log` that went on after the time `passed`, and that `consent` does not cover.

@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 use uuid::Uuid;
 
-use crate::config::{AnyPipeline, Config, PipelineConfig};
+use crate::config::{AnyPipeline, BackupConfig, Config, PipelineConfig};
 use crate::pipeline::progress_probe::answer_within;
 use crate::pitr::backup_history::encoding_of;
 use crate::state_dir::StateDir;
@@ -46,6 +46,21 @@ pub(crate) async fn mark_restored(
         Ok(())
     })
     .await
+}
+
+/// Lets a restored database take `backup` over. `known` is its newest entry, in case the bucket no longer answers.
+pub(crate) async fn mark_as_production(
+    destination: &OpenedSink,
+    backup: &BackupConfig,
+    known: Option<&BackupEntryManifest>,
+    timing: TimingSettings,
+) -> Result<()> {
+    let head = backup.open()?.head_within(timing.limits.answer).await;
+    match head.as_ref().or(known) {
+        Some(production) => mark_restored(destination, Some(production)).await,
+        // The journal is this machine's own, so the site stays the installation that it was.
+        None => Ok(()),
+    }
 }
 
 /// Returns the mark of the source of `pipeline`. If the source does not answer within `patience`, returns the mark that

@@ -33,7 +33,7 @@ use crate::backup::damage_scanner::SnapshotItemCounter;
 use crate::backup::installation_identity::{read_mark, refuse_live_production};
 use crate::config::{AnyPipeline, BackupConfig, BackupMemberConfig, Config};
 use crate::known_folder::{FolderContents, KnownFolder};
-use crate::pipeline::source_readers::{self, ReadOnlyJournal};
+use crate::pipeline::source_readers::{self};
 use crate::pitr::history_writer;
 use crate::sites::cluster_sites::ClusterSites;
 use crate::sites::observe::ClusterView;
@@ -60,54 +60,6 @@ pub(crate) fn configured(config: &Config) -> Result<Vec<(AnyPipeline, BackupConf
 
 fn resumed(local: &StateDir) -> Option<Timestamp> {
     local.state().resumed
-}
-
-/// Returns the disaster in the journal `log` that the backup's own brake finds, unless an operator has accepted it.
-pub(crate) async fn pending(
-    config: &Config,
-    pipeline: &AnyPipeline,
-    log: &ReadOnlyJournal,
-) -> Result<Option<BrakeHold>> {
-    let Some(threshold) = pipeline.backup.as_ref().and(pipeline.backup_brake()) else {
-        return Ok(None);
-    };
-    let rules = damage_scanner::rules_of(pipeline, threshold)?;
-    let consent = damage_scanner::OperatorAcceptedDamage {
-        resumed: resumed(&StateDir::new(&config.state_dir, &pipeline.name)),
-        ..Default::default()
-    };
-    damage_scanner::first_hold(log.clone(), rules, None, consent).await
-}
-
-/// Returns the disaster that waits for an operator in the history of a pipeline that has no replica.
-///
-/// # Errors
-/// If the bucket does not answer, or the journal is damaged.
-pub(crate) async fn unaccepted(
-    config: &Config,
-    pipeline: &AnyPipeline,
-) -> Result<Option<BrakeHold>> {
-    let (Some(backup), Some(_)) = (&pipeline.backup, pipeline.backup_brake()) else {
-        return Ok(None);
-    };
-
-    let accepted = resumed(&StateDir::new(&config.state_dir, &pipeline.name));
-    let repository = backup.open()?;
-    let mut holds = Vec::new();
-    if repository.store.exists().await? {
-        holds.extend(
-            Box::pin(repository.head())
-                .await?
-                .and_then(|head| head.brake.hold),
-        );
-    }
-    if let Ok(log) = ReadOnlyJournal::of(config, pipeline) {
-        holds.extend(pending(config, pipeline, &log).await?);
-    }
-    Ok(holds
-        .into_iter()
-        .filter(|hold| Some(hold.since) > accepted)
-        .reduce(damage_scanner::merged))
 }
 
 /// Accepts the changes of a primary without a replica up to the time `until`. The next entry of its backup records
@@ -373,7 +325,7 @@ async fn try_snapshot(
         hold.clone_from(&brake.hold);
     };
 
-    let (files, unread) = extra_file_backup::read(&backup.files).await;
+    let (files, unread) = extra_file_backup::read_all(config, backup).await;
     let writing = Box::pin(uploader.back_up(&*source.store, &files, judge));
     let snapshot = waiting(
         format!("the backup of {} in {}", source.place, backup.location),

@@ -10,6 +10,7 @@ use driftless_teleport::rewind_review::RewindConsequences;
 
 use crate::cli::message::{TerminalColour, UserMessage};
 use crate::cli::result_printer::{counted, number};
+use crate::commands::cluster_confirmation::LiveBackendCause;
 #[cfg(feature = "sqlite")]
 use crate::commands::drill::DrillReport;
 use crate::commands::resume::{BrakeHoldPreview, HeldChanges};
@@ -270,7 +271,10 @@ pub(super) fn steps(steps: &[OperatorStep]) -> UserMessage {
     message
 }
 
-pub(super) fn confirmed(confirmed: &RunningClusterEvidence) -> UserMessage {
+pub(super) fn confirmed(
+    confirmed: &RunningClusterEvidence,
+    cause: LiveBackendCause,
+) -> UserMessage {
     let RunningClusterEvidence {
         cluster, server, ..
     } = confirmed;
@@ -281,7 +285,7 @@ pub(super) fn confirmed(confirmed: &RunningClusterEvidence) -> UserMessage {
         TerminalColour::Green,
         "CONFIRMED",
         format!(
-            "CONFIRMED: auth server {server} runs {cluster} on the promoted backend, with the same authorities."
+            "CONFIRMED: auth server {server} runs {cluster} on the {} backend, with the same authorities.", cause.participle()
         ),
     ));
     message.append(proxy(confirmed));

@@ -17,6 +17,7 @@ use crate::cli::exit_codes::ProgramExitCode;
 use crate::cli::message::{TerminalColour, UserMessage};
 use crate::cli::result_printer::{ResultPrinter, line};
 use crate::cli::{command_receipts, signals};
+use crate::commands::cluster_confirmation::LiveBackendCause;
 use crate::commands::gate;
 use crate::commands::promote::PromotionReceipt;
 use crate::config::{BackupKeyring, Config, PipelineConfig};
@@ -137,7 +138,11 @@ pub(super) async fn promote(
             tracing::error!("{error}");
         }
         promoted.wait(patience).await?.iter().try_for_each(|one| {
-            printer.report("confirmed", one, &command_receipts::confirmed(one))
+            printer.report(
+                "confirmed",
+                one,
+                &command_receipts::confirmed(one, LiveBackendCause::Promotion),
+            )
         })?;
     }
     hook.map(|()| ProgramExitCode::Done)

@@ -19,7 +19,7 @@ use crate::pipeline::replaced_keys;
 use crate::pipeline::source_readers::ReadOnlyJournal;
 use crate::pitr::backup_history;
 use crate::pitr::journal_inspection::HistoryBound;
-use crate::pitr::time_resolver::{BackupHistory, JournalHistory, RecoveryTimeOrigin, point_at};
+use crate::pitr::time_resolver::{BackupHistory, JournalHistory, point_at};
 
 /// What the options of such a command name.
 pub(super) struct OpenedHistorySource {
@@ -45,6 +45,18 @@ pub(super) fn identity(file: Option<&Path>) -> Result<Option<BackupKeyring>> {
         .ok_or_else(|| failed("it has no line with a valid key, AGE-SECRET-KEY-1…"))
 }
 
+/// Whether a command with `--from` is to read a configuration too. An image sets `DRIFTLESS_CONFIG` for all commands, also
+/// on a new machine that has no such file yet.
+fn names_configuration(target: &ConfigArgs) -> bool {
+    let is_implied = target.config.option().is_none();
+    let is_given = target
+        .config
+        .given
+        .as_ref()
+        .is_some_and(|file| !is_implied || file.exists());
+    is_given || !target.pipelines.is_empty()
+}
+
 impl OpenedHistorySource {
     /// Reads the identity, and the configuration with `load`.
     pub(super) fn load(
@@ -67,25 +79,21 @@ impl OpenedHistorySource {
             message::advise_backup_with(format!("{}--identity {file}", String::from_iter(uri)));
         }
 
-        let (config, _state) = match from.is_none()
-            || args.target.config.given.is_some()
-            || !args.target.pipelines.is_empty()
-        {
-            true => (load(&args.target)?, None),
-            false => {
-                let failed = |error| {
-                    Error::config("cannot create a temporary folder; set TMPDIR").because(error)
-                };
-                let state = TempDir::with_prefix("driftless-").map_err(failed)?;
-                (
-                    Config {
-                        state_dir: state.path().join("state"),
-                        ..config::empty()?
-                    },
-                    Some(state),
-                )
-            }
+        let (config, _state) = if from.is_none() || names_configuration(&args.target) {
+            (load(&args.target)?, None)
+        } else {
+            let failed = |error| {
+                Error::config("cannot create a temporary folder; set TMPDIR").because(error)
+            };
+            let state = TempDir::with_prefix("driftless-").map_err(failed)?;
+            let config = Config {
+                state_dir: state.path().join("state"),
+                has_temporary_state_dir: true,
+                ..config::empty()?
+            };
+            (config, Some(state))
         };
+
         if keys.is_some() && from.is_none() {
             configured(&config)?;
         }
@@ -178,9 +186,7 @@ impl OpenedHistorySource {
             let Some(history) = self.backup_history(timeline).await? else {
                 return Ok(None);
             };
-            let download = history
-                .download(window(at, at)?, RecoveryTimeOrigin::Named)
-                .await?;
+            let download = history.download(window(at, at)?).await?;
             Ok::<_, Error>(Some((history, download)))
         };
         match Box::pin(downloading).await {

@@ -16,8 +16,8 @@ use crate::cli::message::UserMessage;
 use crate::cli::result_printer::ResultPrinter;
 use crate::commands::init;
 use crate::commands::journal_key::JournalKeyFile;
-use crate::commands::service_setup;
 use crate::pipeline_ownership;
+use crate::service_setup;
 
 const ABOUT_STREAMS: &str = "\
 driftless follows audit events through the stream of their DynamoDB table, which Teleport does not turn on. AWS bills \

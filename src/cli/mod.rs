@@ -250,11 +250,16 @@ fn run(command: &CliCommand, printer: ResultPrinter) -> Result<ProgramExitCode> 
             options,
             printer,
         ))),
-        CliCommand::Restore(options) => block_on(Box::pin(restore::run(
-            load_for_history(&options.archive, options.overwrite)?,
-            options,
-            printer,
-        ))),
+        CliCommand::Restore(options) => {
+            // `src` and `dst` mean those of this machine's configuration, if it has one.
+            let mut source = options.archive.clone();
+            let file = &mut source.target.config;
+            if matches!(options.to.as_deref(), Some("src" | "dst")) && file.path().exists() {
+                file.given = Some(file.path().to_owned());
+            }
+            let archive = load_for_history(&source, options.overwrite)?;
+            block_on(Box::pin(restore::run(archive, options, printer)))
+        }
         CliCommand::Verify(options) => {
             let config = load_to_write(
                 &options.sides,

@@ -1,4 +1,4 @@
-//! `replay`, and what `restore` shares with it: opens the histories, shows progress and prints the last line of output.
+//! `replay`: opens the histories, shows progress and prints the last line of output.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,16 +20,13 @@ use crate::cli::message::UserMessage;
 use crate::cli::replay_parts;
 use crate::cli::result_printer::{ResultPrinter, columns, counted, number};
 use crate::cli::{progress, signals, test_cluster_filters};
-use crate::commands::restore_site::RestoreSource;
 use crate::config::{AnyPipeline, Config, PipelineConfig, aimed, destination};
 use crate::pipeline::command_reports::{PlannedChanges, ReplayReport};
 use crate::pipeline::live_status::LiveStatus;
 use crate::pipeline::source_readers::ReadOnlyJournal;
 use crate::pitr::journal_inspection::HistoryBound;
 use crate::pitr::replay::{self, ReplayOptions, dry_run};
-use crate::pitr::time_resolver::{
-    BackupHistory, JournalHistory, RecoveryTimeOrigin, prove_in_journal,
-};
+use crate::pitr::time_resolver::{BackupHistory, JournalHistory, prove_in_journal};
 
 pub(super) async fn replay(
     archive: OpenedHistorySource,
@@ -80,10 +77,7 @@ async fn replay_part(
             }
             Some(
                 history
-                    .download(
-                        window(Some(&wanted.since), wanted.until.as_ref())?,
-                        RecoveryTimeOrigin::Named,
-                    )
+                    .download(window(Some(&wanted.since), wanted.until.as_ref())?)
                     .await?,
             )
         }
@@ -103,23 +97,16 @@ async fn replay_part(
         options.test_cluster,
     )
     .await?;
-    for (source, _) in histories
+    for (reader, log, _) in histories
         .iter()
-        .filter(|(source, _)| source.backup.is_none())
+        .filter(|(_, log, _)| log.download.is_none())
     {
-        let history = JournalHistory::open(&archive.config, &source.reader, chosen)?;
+        let history = JournalHistory::open(&archive.config, reader, chosen)?;
         if !is_divided {
             stay_on_timeline(&history.timelines, wanted)?;
         }
         if let Some(until) = wanted.until.as_ref().and_then(HistoryBound::time) {
-            Box::pin(prove_in_journal(
-                &archive.config,
-                &source.reader,
-                &source.log,
-                until,
-                RecoveryTimeOrigin::Named,
-            ))
-            .await?;
+            Box::pin(prove_in_journal(&archive.config, reader, log, until)).await?;
         }
     }
 
@@ -178,13 +165,13 @@ fn stay_on_timeline(timelines: &TimelineTree, wanted: &ReplayOptions) -> Result<
 }
 
 /// The history of each pipeline, by its name.
-pub(super) type PipelineJournals = BTreeMap<String, ReadOnlyJournal>;
+type PipelineJournals = BTreeMap<String, ReadOnlyJournal>;
 
-/// Each history, with the destination that it is written to.
-pub(super) type HistoryTargets = Vec<(RestoreSource, Arc<dyn EndpointSettings>)>;
+/// Each history with the pipeline that has captured it, and the destination that it is written to.
+type HistoryTargets = Vec<(AnyPipeline, ReadOnlyJournal, Arc<dyn EndpointSettings>)>;
 
 /// Opens the histories that have `time`. For a `test_cluster`, only those of a cluster's state.
-pub(super) async fn histories(
+async fn histories(
     archive: &OpenedHistorySource,
     download: Option<Arc<DownloadedJournal>>,
     to: Option<&str>,
@@ -202,15 +189,7 @@ pub(super) async fn histories(
         }
         let written = archive.one_source()?.pop().filter(|_| to == Some("src"));
         let dst = destination(written.as_ref().unwrap_or(&reader), to, config.timing)?;
-        return Ok(vec![(
-            RestoreSource {
-                reader,
-                log,
-                backup: archive.backup()?,
-                chosen,
-            },
-            dst,
-        )]);
+        return Ok(vec![(reader, log, dst)]);
     }
 
     let sources = if to.is_some() {
@@ -221,10 +200,10 @@ pub(super) async fn histories(
     let mut histories = Vec::new();
     for written in sources.into_iter().filter(is_wanted) {
         let dst = destination(&written, to, config.timing)?;
-        histories.push((
-            RestoreSource::journal(config, &written, chosen, time).await?,
-            dst,
-        ));
+        let (reader, log) = JournalHistory::open(config, &written, chosen)?
+            .at(time)
+            .await?;
+        histories.push((reader, log, dst));
     }
     Ok(histories)
 }
@@ -239,7 +218,7 @@ fn aim(
         ..archive.config.clone()
     };
     let mut logs = PipelineJournals::new();
-    for (RestoreSource { reader, log, .. }, dst) in histories {
+    for (reader, log, dst) in histories {
         logs.insert(reader.name.clone(), log);
         config.pipelines.push(aimed(reader, dst)?);
     }
@@ -247,7 +226,7 @@ fn aim(
 }
 
 /// Runs `work` for each pipeline, and shows its progress and its result. Fails if `work` was stopped before its end.
-pub(super) async fn each<T: Serialize>(
+async fn each<T: Serialize>(
     config: &Config,
     logs: &PipelineJournals,
     verb: &str,

@@ -22,7 +22,6 @@ use driftless_core::page_reader::any_row;
 use driftless_core::telemetry::wait_registry::waiting;
 use driftless_core::timing_settings::wall_clock;
 use driftless_engine::engine_status::PipelinePhase;
-use driftless_engine::phase::brake_hold::{census, removals};
 use driftless_engine::preflight::holds_data;
 use driftless_engine::preflight::preflight_refusals::refusals;
 use driftless_lifecycle::{
@@ -46,6 +45,9 @@ use crate::pipeline::replaced_items::{self, OverwrittenItems};
 use crate::pipeline::source_health::{SourceHealth, harm_since};
 use crate::pipeline::{brake_hold, clone_once, pipeline_builder, progress_probe};
 use crate::pipeline_ownership;
+use crate::recovery::execute::execute;
+use crate::recovery::gather::damage_of_primary;
+use crate::recovery::gather::replica_holds::find_removals;
 use crate::sites::cluster_sites::ClusterSites;
 use crate::sites::observe::{ClusterView, CommandEvidence};
 use crate::sites::replication_direction::{self, ClusterDirections};
@@ -267,16 +269,10 @@ impl ClusterFailback {
     /// Returns what the copy would delete from the old side, if that would trip the brake.
     async fn damage(&self, config: &Config, route: &OpenPipeline) -> Result<Option<BrakeHold>> {
         // `--replace-copy` accepts any damage, so it is not worth a scan.
-        let Some(threshold) = route
-            .pipeline
-            .brake
-            .filter(|_| !config.permissions.replace_copy)
-        else {
+        if config.permissions.replace_copy {
             return Ok(None);
-        };
-
-        let observer = pipeline_builder::observer(route, config);
-        let mut found = removals(&observer, &census(&observer, threshold).await?).await?;
+        }
+        let mut found = find_removals(config, route).await?;
         // Other keys show a rotation, or damage to the old side.
         found.retain(|damage| matches!(damage, DetectedDamage::Deletions { .. }));
         Ok(BrakeHold::naming(found, Timestamp::now()))
@@ -342,7 +338,11 @@ impl ClusterFailback {
                 backup::accept(local, Timestamp::now())?;
             }
         }
-        self.view.execute(&self.actions, &owner).await?;
+        let (_replicate, records) = self
+            .actions
+            .split_last()
+            .expect("the plan ends with the replication");
+        execute(records, &mut self.view).await?;
         self.view.remember()?;
         self.note_other_copier().await
     }
@@ -374,7 +374,7 @@ async fn decide(
     };
     let facts = CommandEvidence {
         overrides,
-        primary_damage: damage,
+        primary_damage: damage_of_primary(view, damage),
         ..CommandEvidence::default()
     };
     view.decide_with(LifecycleCommand::Failback, facts).await

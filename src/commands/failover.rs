@@ -49,7 +49,7 @@ impl PreparedFailover {
 
         // Only now has the backup answered.
         for replica in &mut failover.replicas {
-            Box::pin(replica.judge_applied(&failover.config)).await?;
+            Box::pin(replica.confirm_choice()).await?;
             replica.warn_of_backup();
         }
         Ok(failover)

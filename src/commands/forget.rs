@@ -12,7 +12,6 @@ use driftless_engine::status_reason::StatusReason;
 use driftless_journal::{JournalReaderCursor, LocalJournalDisk};
 use driftless_lifecycle::LifecycleCommand;
 
-use crate::backup;
 use crate::commands::promote::mark_primary::drop_slot;
 use crate::config::Config;
 use crate::daemon::verdict_monitor;
@@ -20,6 +19,7 @@ use crate::pipeline::open_pipeline::OpenPipeline;
 use crate::pipeline::{brake_hold, progress_probe, replaced_items, source_readers};
 use crate::pipeline_ownership;
 use crate::pitr::history_writer;
+use crate::recovery::gather::{Witnesses, find_damage_without_replica};
 use crate::sites::cluster_sites::ClusterSites;
 use crate::sites::observe::CommandEvidence;
 use crate::sites::site_records::release;
@@ -110,7 +110,12 @@ pub(crate) async fn forget(
     let sources: Vec<_> = config.sources().collect();
     for pipeline in &sources {
         if let Ok(log) = source_readers::ReadOnlyJournal::of(config, pipeline)
-            && let Ok(Some(_)) = backup::pending(config, pipeline, &log).await
+            && let Ok(Some(_)) = Box::pin(find_damage_without_replica(
+                config,
+                pipeline,
+                Witnesses::Journal,
+            ))
+            .await
         {
             return Err(held(&pipeline.name, &log));
         }

@@ -18,8 +18,8 @@ use serde_json::json;
 use tempfile::NamedTempFile;
 
 use crate::commands::journal_key::JournalKeyFile;
-use crate::commands::service_setup::ServiceSetup;
 use crate::config;
+use crate::service_setup::ServiceSetup;
 
 /// Returns the [`configuration`] for a cluster, and saves it if the request names a file. Also returns whether its
 /// journal `key` is new.

@@ -1,6 +1,7 @@
 //! One command per file. Commands return values and print nothing; `cli` prints the values.
 
 pub(crate) mod check;
+pub(crate) mod cluster_confirmation;
 #[cfg(feature = "sqlite")]
 pub(crate) mod drill;
 pub(crate) mod drop_slot;
@@ -13,12 +14,8 @@ pub(crate) mod init;
 pub(crate) mod journal_key;
 pub(crate) mod pipeline_job;
 pub(crate) mod promote;
-pub(crate) mod restore_members;
-pub(crate) mod restore_site;
 pub(crate) mod resume;
 pub(crate) mod reverse_config;
-pub(crate) mod rewind_review;
-pub(crate) mod service_setup;
 pub(crate) mod snapshot_cost;
 mod standby_check;
 pub(crate) mod status;

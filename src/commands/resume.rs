@@ -8,7 +8,7 @@ use driftless_core::damage_policy::ItemImportance;
 use driftless_core::error::{CommandObjection, Error, Result};
 use driftless_core::model::{
     BrakeHold, ChangeBatch, ChangeOp, Checkpoint, ConsentScope, DamageAcceptance, DetectedDamage,
-    HeldDamageBacklog, RowChange, commit_time,
+    HeldDamageBacklog, RowChange,
 };
 use driftless_core::row_store::RowStore;
 use driftless_engine::damage_brake::DamageBrake;
@@ -32,9 +32,11 @@ use crate::pipeline::pipeline_status::PipelineStatus;
 use crate::pipeline::source_health::{SourceHealth, harm};
 use crate::pipeline::source_readers::ReadOnlyJournal;
 use crate::pipeline::{ca_pins, pipeline_builder, progress_probe};
-use crate::pipeline_ownership;
 use crate::pitr::history::show::each_item;
 use crate::pitr::time_resolver::pause_at;
+use crate::recovery::execute::execute;
+use crate::recovery::gather::replica_holds::date_hold;
+use crate::recovery::gather::{Witnesses, damage_of_primary, find_damage_without_replica};
 use crate::registry::damage_policy;
 use crate::sites::cluster_sites::ClusterSites;
 use crate::sites::observe::{ClusterView, CommandEvidence};
@@ -464,11 +466,6 @@ impl HeldChanges {
             &mut self.deletes
         };
         *counts.entry(class.to_owned()).or_default() += 1;
-        // The damage was found without the stream, so it may have begun with the first change.
-        self.hold.before = self
-            .hold
-            .before
-            .or(commit_time(row.at).and(commit_time(row.at - 1)));
     }
 }
 
@@ -536,8 +533,8 @@ struct DamagedPrimary {
 impl DamagedPrimary {
     async fn find(sites: &ClusterSites) -> Result<Option<Self>> {
         let view = sites.observe().await;
-        let in_backup = view.damage_in_backup().or(view.damage_in_both_sites());
-        let Some(hold) = in_backup.clone().or(view.set_back()) else {
+        let in_backup = damage_of_primary(&view, None);
+        let Some(hold) = damage_of_primary(&view, view.set_back()) else {
             return Ok(None);
         };
 
@@ -565,8 +562,7 @@ impl DamagedPrimary {
     }
 
     async fn accept(&self) -> Result<()> {
-        let owner = pipeline_ownership::identify(&self.view.sites.state_dir)?;
-        self.view.clone().execute(&self.actions, &owner).await?;
+        execute(&self.actions, &mut self.view.clone()).await?;
         backup::accept(&self.view.sites.state_dir, self.preview.held.hold.since)
     }
 }
@@ -596,6 +592,10 @@ impl PreparedResume {
 
             // The review comes last, so that it knows of every loss in the backlog.
             let (backlog, unread) = Box::pin(survey(config, &route, &hold, true)).await?;
+            let frontier = progress_probe::inspect(&route)
+                .await?
+                .map(|record| record.frontier());
+            let hold = date_hold(config, &route, frontier.unwrap_or_default(), hold).await?;
             let held = Box::pin(review(config, &route, hold, true)).await?;
             let unread = unread.map(|error| error.to_string());
             holds.push((
@@ -621,7 +621,12 @@ impl PreparedResume {
 
         let mut backups = Vec::new();
         for pipeline in config.sources() {
-            let hold = Box::pin(backup::unaccepted(config, &pipeline)).await?;
+            let hold = Box::pin(find_damage_without_replica(
+                config,
+                &pipeline,
+                Witnesses::JournalAndBackup,
+            ))
+            .await?;
             backups.extend(hold.map(|hold| BrakeHoldPreview::of_history(pipeline.name, hold)));
         }
         Ok(Self {

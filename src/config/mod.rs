@@ -14,6 +14,7 @@ mod memory_budget;
 mod notify_config;
 mod object_pipeline_config;
 mod open_endpoints;
+mod own_files;
 mod pipeline_config;
 mod pipeline_conflicts;
 #[cfg(test)]
@@ -91,6 +92,10 @@ pub struct Config {
     pub notes: Vec<String>,
     /// The files that `${file:…}` names.
     pub(crate) referenced_files: Vec<PathBuf>,
+    /// The file itself and all that it needs, by their absolute paths. They go into the backup of its cluster.
+    pub(crate) own_files: Vec<PathBuf>,
+    /// Whether `state_dir` ends with the command, because that has no configuration of this machine.
+    pub(crate) has_temporary_state_dir: bool,
     /// What happens after a promotion.
     pub standby: StandbyConfig,
     /// Who is told of the verdict.
@@ -119,6 +124,8 @@ impl Config {
             is_listen_chosen: false,
             notes: Vec::new(),
             referenced_files: Vec::new(),
+            own_files: Vec::new(),
+            has_temporary_state_dir: false,
             standby: StandbyConfig::default(),
             notify: NotifyConfig::default(),
             permissions: Overrides::default(),
@@ -474,6 +481,7 @@ fn load_into(collector: ConfigCollector, path: &Path) -> Result<Config> {
         .iter()
         .any(|pipe| path.starts_with(pipe))
     {
+        config.own_files = own_files::list(&config, path, &text);
         let beside = path
             .parent()
             .unwrap_or(Path::new(""))

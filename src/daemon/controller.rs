@@ -38,7 +38,6 @@ use crate::pipeline::pipeline_builder::PipelineStopTokens;
 use crate::sites::cluster_sites::ClusterSites;
 use crate::sites::observe::{ClusterView, CommandEvidence};
 use crate::sites::replication_direction::{self, ClusterDirections};
-use crate::sites::site_records::PromotionReceipts;
 
 /// How often to look for a command of this machine, and for a pipeline that has failed.
 const POLL: Duration = Duration::from_millis(100);
@@ -713,8 +712,7 @@ impl DaemonController {
                 });
             }
         };
-        // A site that could not be informed is informed by a later plan.
-        view.record(&actions, &PromotionReceipts::new()).await?;
+        view.record_all(&actions).await?;
         view.remember()?;
 
         let (source, obstacle) = match actions.last() {

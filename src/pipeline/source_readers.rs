@@ -140,6 +140,7 @@ pub(crate) fn items(src: &dyn EndpointSettings) -> Result<Option<JournalItemRead
             codec: codec(src)?,
             policy: damage_policy(src, &[])?,
             is_presence: item_classes::is_presence,
+            is_agent: item_classes::is_agent,
         }),
     })
 }

@@ -1,4 +1,4 @@
-//! Opens a backup as a history, and finds the moment that a restore chooses by default.
+//! Opens a backup as a history.
 
 use std::sync::Arc;
 
@@ -10,10 +10,9 @@ use driftless_core::endpoint::{
     BackendRegistration, EndpointSettings, OpenedSink, OpenedSource, PipelineOptions,
 };
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{BrakeHold, DataLayout, DatasetKind};
+use driftless_core::model::{DataLayout, DatasetKind};
 use driftless_core::telemetry::wait_registry::waiting;
 use driftless_lifecycle::TimelineId;
-use jiff::Timestamp;
 
 use crate::config::BackupConfig;
 use crate::pipeline::source_readers::ReadOnlyJournal;
@@ -31,38 +30,6 @@ pub(crate) async fn download(
     waiting(what, Box::pin(repository.download(timeline, window, fit)))
         .await
         .map(Arc::new)
-}
-
-/// Downloads the last state of a `timeline` before the damage of `hold`. The changes up to `accepted` are good.
-pub(crate) async fn download_before(
-    backup: &BackupConfig,
-    timeline: Option<TimelineId>,
-    hold: &BrakeHold,
-    accepted: Option<Timestamp>,
-) -> Result<Arc<DownloadedJournal>> {
-    // What the replica has found behind a gap lies somewhere after its last change.
-    let is_undated = hold.gap_in.is_some() || hold.before.is_none();
-    let good = hold
-        .before
-        .into_iter()
-        .chain(accepted.filter(|_| is_undated))
-        .min();
-    let window = RestoreWindow {
-        since: good.or(Some(Timestamp::UNIX_EPOCH)),
-        until: hold.before,
-    };
-    let download = download(backup, timeline, window, RestoreWindowTolerance::Nearest).await?;
-
-    // Commit times may be rounded down to a second.
-    if download.earliest.as_second() > hold.before.unwrap_or(hold.since).as_second() + 1 {
-        return Err(Error::corrupt(format!(
-            "cannot choose a time: {}, and this timeline has no snapshot from before that; \
-             `--at {}` restores its first one, and `--at end` its last state",
-            hold.cause(),
-            download.earliest
-        )));
-    }
-    Ok(download)
 }
 
 impl From<Arc<DownloadedJournal>> for ReadOnlyJournal {

@@ -27,6 +27,14 @@ use crate::pipeline::source_readers::ReadOnlyJournal;
 use crate::pitr::history_writer::{HistoryWriteRun, seek};
 use crate::pitr::journal_inspection::HistoryBound;
 
+/// What the destination records of an unfinished restore, before its bound.
+const REQUEST: &str = "restore --at ";
+
+/// Returns the bound of the unfinished restore that has recorded this `request`.
+pub(crate) fn bound_of_request(request: &str) -> Option<HistoryBound> {
+    request.strip_prefix(REQUEST)?.parse().ok()
+}
+
 /// How a state is written.
 #[derive(Default)]
 pub(crate) struct RestoreWriteOptions {
@@ -62,7 +70,7 @@ pub(crate) async fn restore(
         .complete()
         .filter(|_| matches!(at, HistoryBound::End))
         .map(HistoryBound::Time);
-    let request = format!("restore --at {}", end.as_ref().unwrap_or(at));
+    let request = format!("{REQUEST}{}", end.as_ref().unwrap_or(at));
     // With `force`, that may give up an unfinished restore.
     let unfinished = if options.dry_run && options.force {
         None
@@ -228,7 +236,7 @@ pub(crate) async fn find(
 }
 
 /// Returns the error for a moment that the journal cannot restore. The error names the earliest possible moment.
-fn unrestorable(
+pub(crate) fn unrestorable(
     disk: &Arc<dyn JournalDisk>,
     keys: &JournalKeyring,
     at: &HistoryBound,

@@ -9,8 +9,8 @@ use std::time::Duration;
 use driftless_backup::{
     BackupEntryManifest, DownloadedJournal, RestoreWindow, RestoreWindowTolerance,
 };
-use driftless_core::error::{Error, ErrorKind, Result};
-use driftless_core::model::{BrakeHold, UnixMicros, commit_time};
+use driftless_core::error::{Error, Result};
+use driftless_core::model::{UnixMicros, commit_time};
 use driftless_core::telemetry::wait_registry::waiting;
 use driftless_core::timing_settings::wall_clock;
 use driftless_journal::JournalReader;
@@ -67,28 +67,27 @@ impl<'c> JournalHistory<'c> {
     ) -> Result<(AnyPipeline, ReadOnlyJournal)> {
         let (reader, log) = self.of_span(&self.timelines.span_at(time)?)?;
         if let Some(time) = time {
-            Box::pin(prove_in_journal(
-                self.config,
-                &reader,
-                &log,
-                time,
-                RecoveryTimeOrigin::Named,
-            ))
-            .await?;
+            Box::pin(prove_in_journal(self.config, &reader, &log, time)).await?;
         }
         Ok((reader, log))
     }
 
+    /// Returns the pipeline that has read the source during `span`.
+    pub(crate) fn reader_of(&self, span: &TimelineSpan) -> Result<AnyPipeline> {
+        let mut readers = readers_by_timeline(self.config, &self.written).into_iter();
+        let found = readers.find(|(timeline, _)| Some(timeline.id()) == span.timeline);
+        found.map(|(_, reader)| reader).ok_or_else(|| {
+            Error::config(
+                "this machine has no journal of that timeline; use the one that ran driftless then",
+            )
+        })
+    }
+
     /// Opens the journal of `span`, however far that reaches.
     pub(crate) fn of_span(&self, span: &TimelineSpan) -> Result<(AnyPipeline, ReadOnlyJournal)> {
-        let mut readers = readers_by_timeline(self.config, &self.written).into_iter();
-        let Some((_, reader)) = readers.find(|(timeline, _)| Some(timeline.id()) == span.timeline)
-        else {
-            let error = Error::config(
-                "this machine has no journal of that timeline; use the one that ran driftless then",
-            );
-            return Err(offer_backup(error, &self.written));
-        };
+        let reader = self
+            .reader_of(span)
+            .map_err(|error| offer_backup(error, &self.written))?;
         let log = ReadOnlyJournal::history_of(self.config, &reader)?;
         Ok((reader, log))
     }
@@ -107,15 +106,6 @@ pub(crate) struct BackupHistory {
     pub head: Option<BackupEntryManifest>,
     /// How far a capture may be behind without a pause.
     usual_delay: UnixMicros,
-}
-
-/// The state that a restore takes unless it is given a time.
-pub(crate) struct DefaultRecoveryPoint {
-    pub download: Arc<DownloadedJournal>,
-    /// `None` for the end of the download.
-    pub at: Option<Timestamp>,
-    /// The disaster that follows it.
-    pub hold: Option<BrakeHold>,
 }
 
 impl BackupHistory {
@@ -146,11 +136,7 @@ impl BackupHistory {
     }
 
     /// Downloads `window` from the timeline on which it begins. Fails unless that proves both of its times.
-    pub(crate) async fn download(
-        &self,
-        window: RestoreWindow,
-        origin: RecoveryTimeOrigin,
-    ) -> Result<Arc<DownloadedJournal>> {
+    pub(crate) async fn download(&self, window: RestoreWindow) -> Result<Arc<DownloadedJournal>> {
         let span = self.timelines.span_at(window.since)?;
         let download = backup_history::download(
             &self.backup,
@@ -169,7 +155,7 @@ impl BackupHistory {
         for time in [window.since, window.until].into_iter().flatten() {
             let pause = CaptureObservationTimes::of_backup(&download, self.usual_delay)
                 .pause_at(time.as_microsecond());
-            refuse_in_pause(&log, pause, time, origin).await?;
+            refuse_in_pause(&log, pause, time, RecoveryTimeOrigin::Named).await?;
         }
         Ok(download)
     }
@@ -198,155 +184,41 @@ impl BackupHistory {
         let end = nearest.complete().filter(|complete| *complete < time);
         Ok(end.map(|end| end.min(before_damage.unwrap_or(end))))
     }
-
-    /// Downloads the newest state, whatever the brake has made of it.
-    pub(crate) async fn end(&self) -> Result<Arc<DownloadedJournal>> {
-        Box::pin(self.download(RestoreWindow::default(), RecoveryTimeOrigin::Named)).await
-    }
-
-    /// Downloads the newest state that is neither abandoned nor a disaster that nobody has accepted.
-    pub(crate) async fn default_point(&self) -> Result<DefaultRecoveryPoint> {
-        let newest = match self.head.clone().filter(|head| head.snapshot.is_some()) {
-            None => Box::pin(self.backup.open()?.newest()).await?,
-            head => head,
-        };
-        let is_backed_up = |span: &TimelineSpan| {
-            span.timeline
-                .zip(newest.as_ref())
-                .is_none_or(|(id, newest)| newest.knows(id))
-        };
-        let mut spans = self.timelines.ancestry()?.into_iter();
-        let span = spans
-            .rfind(is_backed_up)
-            .expect("every entry knows the first timeline");
-        if span.until.is_some() {
-            tracing::warn!(
-                "the newest timeline has no snapshot; this is a state of the primary before it"
-            );
-        }
-
-        let parent = spans.next_back().and_then(|parent| parent.timeline);
-        match (self.last_good_point(span, newest).await, parent) {
-            (Err(error), Some(parent)) if error.kind() == ErrorKind::Corrupt => {
-                let name = self.timelines.name(parent);
-                Err(error.with_remedy("For the timeline before, add", format!("--timeline {name}")))
-            }
-            (point, _) => point,
-        }
-    }
-
-    /// Downloads the end of `span`, or the moment before its disaster. `newest` is the last entry with a snapshot.
-    async fn last_good_point(
-        &self,
-        span: TimelineSpan,
-        newest: Option<BackupEntryManifest>,
-    ) -> Result<DefaultRecoveryPoint> {
-        if let Some(rewound_to) = span.until.filter(|_| span.is_rewound) {
-            let download = backup_history::download(
-                &self.backup,
-                span.timeline,
-                RestoreWindow::at(rewound_to),
-                RestoreWindowTolerance::Exact,
-            )
-            .await?;
-            let log = ReadOnlyJournal::from(Arc::clone(&download));
-            let end = ends_before(&log, log.complete(), rewound_to).await?;
-            return Ok(DefaultRecoveryPoint {
-                download,
-                at: end.is_none().then_some(rewound_to),
-                hold: None,
-            });
-        }
-
-        let brake = match newest.filter(|newest| Some(newest.timeline()) == span.timeline) {
-            Some(newest) => newest.brake,
-            None => {
-                let end = backup_history::download(
-                    &self.backup,
-                    span.timeline,
-                    RestoreWindow::default(),
-                    RestoreWindowTolerance::Exact,
-                )
-                .await?;
-                end.last.brake.clone()
-            }
-        };
-        let Some(hold) = brake.hold else {
-            let download = backup_history::download(
-                &self.backup,
-                span.timeline,
-                RestoreWindow::default(),
-                RestoreWindowTolerance::Exact,
-            )
-            .await?;
-            return Ok(DefaultRecoveryPoint {
-                download,
-                at: None,
-                hold: None,
-            });
-        };
-
-        let download =
-            backup_history::download_before(&self.backup, span.timeline, &hold, brake.accepted)
-                .await?;
-        let mut at = hold.before;
-        // A clock that was ahead has dated the last good snapshot, and the damage is in another series.
-        if at > Some(Timestamp::now()) && download.last.brake.hold.is_none() {
-            at = None;
-        }
-        let log = ReadOnlyJournal::from(Arc::clone(&download));
-        if let Some(before) = at
-            && let Some(LastProvenTime(end)) = ends_before(&log, log.complete(), before).await?
-        {
-            at = end.and_then(commit_time);
-        }
-        Ok(DefaultRecoveryPoint {
-            download,
-            at,
-            hold: Some(hold),
-        })
-    }
 }
 
-/// Opens the journal of `reader`, if `time` is on its own timeline and proven there.
-pub(crate) async fn own_journal(
+/// Like [`require_proof`], for a time that the operator has named. The error offers the backup.
+pub(crate) async fn prove_in_journal(
     config: &Config,
     reader: &AnyPipeline,
+    log: &ReadOnlyJournal,
     time: Timestamp,
-    origin: RecoveryTimeOrigin,
-) -> Result<ReadOnlyJournal> {
-    let log = ReadOnlyJournal::history_of(config, reader)?;
-    let own = reader.direction.timeline;
-    let history = JournalHistory::open(config, reader, Some(TimelineName::Id(own)))?;
-    if history.timelines.span_at(Some(time))?.timeline != Some(own) {
-        let error = Error::config(
-            "that time is on an earlier timeline; promote without it, and then restore in place",
-        );
-        return Err(offer_backup(error, reader));
-    }
-
-    prove_in_journal(config, reader, &log, time, origin).await?;
-    Ok(log)
+) -> Result<()> {
+    let proving = require_proof(config, reader, log, time, RecoveryTimeOrigin::Named);
+    proving.await.map_err(|error| offer_backup(error, reader))
 }
 
 /// Fails unless `log`, the journal of `reader`, shows the state at `time`.
-pub(crate) async fn prove_in_journal(
+pub(crate) async fn require_proof(
     config: &Config,
     reader: &AnyPipeline,
     log: &ReadOnlyJournal,
     time: Timestamp,
     origin: RecoveryTimeOrigin,
 ) -> Result<()> {
-    let proving = async {
-        if let Some(end) = wait_for_journal(config, reader, log, time).await? {
-            return Err(end.refusal("this machine's journal", time));
-        }
+    if let Some(end) = wait_for_journal(config, reader, log, time).await? {
+        return Err(end.refusal("this machine's journal", time));
+    }
+    let pause = CaptureObservationTimes::of_journal(config, reader).pause_at(time.as_microsecond());
+    refuse_in_pause(log, pause, time, origin).await
+}
 
-        let pause =
-            CaptureObservationTimes::of_journal(config, reader).pause_at(time.as_microsecond());
-        refuse_in_pause(log, pause, time, origin).await
-    };
-    proving.await.map_err(|error| offer_backup(error, reader))
+/// Returns `time`, or the last time that the download `log` proves, if it ends before that.
+pub(crate) async fn last_time_up_to(
+    log: &ReadOnlyJournal,
+    time: Timestamp,
+) -> Result<Option<Timestamp>> {
+    let end = ends_before(log, log.complete(), time).await?;
+    Ok(end.map_or(Some(time), |end| end.time()))
 }
 
 /// Returns the end of `log`, the journal of `reader`, unless that has every change up to `time`. Waits for a running
@@ -478,7 +350,7 @@ pub(crate) async fn find_outrun(
 ///
 /// # Errors
 /// If the backup cannot be opened.
-pub(crate) async fn newest_backup_entry(
+async fn newest_backup_entry(
     config: &Config,
     reader: &AnyPipeline,
 ) -> Result<Option<BackupEntryManifest>> {
@@ -505,6 +377,10 @@ pub(crate) fn offer_backup(error: Error, reader: &AnyPipeline) -> Error {
 pub(crate) struct LastProvenTime(Option<UnixMicros>);
 
 impl LastProvenTime {
+    pub(crate) fn time(&self) -> Option<Timestamp> {
+        self.0.and_then(commit_time)
+    }
+
     fn refusal(&self, history: &str, time: Timestamp) -> Error {
         let advice = match self.0 {
             Some(end) => format!(

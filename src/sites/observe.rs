@@ -438,23 +438,6 @@ impl ClusterView {
         (newest.timeline() == self.topology.timeline().id()).then_some(newest)
     }
 
-    /// Returns the damage that the brake of the backup has found in a primary without a replica.
-    pub(crate) fn damage_in_backup(&self) -> Option<BrakeHold> {
-        if self.topology.is_replica(self.topology.primary()?.other()) {
-            return None;
-        }
-
-        // The sites know of an older dump themselves, and sooner whether it was accepted.
-        let hold = self.current_backup()?.brake.hold.clone();
-        hold.filter(|hold| hold.damage != DetectedDamage::LostPromotion)
-    }
-
-    /// Returns the damage that the brake of the backup has found, and that the replica has got without a hold.
-    pub(crate) fn damage_in_both_sites(&self) -> Option<BrakeHold> {
-        let brake = &self.current_backup()?.brake;
-        brake.hold.clone().filter(|_| brake.is_in_replica)
-    }
-
     /// Returns a hold that describes the primary, if that [was set back](ClusterTopology::is_set_back).
     pub(crate) fn set_back(&self) -> Option<BrakeHold> {
         self.topology
@@ -556,7 +539,7 @@ impl ClusterView {
             content,
             cluster: facts.cluster.map(|id| id.to_string()),
             hold: facts.hold,
-            primary_damage: facts.primary_damage.or_else(|| self.damage_in_backup()),
+            primary_damage: facts.primary_damage,
             can_rewind: facts.can_rewind,
             // LIMIT: 53 bits, which every reader of JSON keeps exact.
             fresh_id: TimelineId((Uuid::new_v4().as_u64_pair().1 % (1 << 53)).max(1)),

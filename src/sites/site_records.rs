@@ -1,6 +1,4 @@
-//! Carries out the actions that change a site's records. No other code writes a site's record.
-//!
-//! The actions that copy items need a pipeline, so their commands carry them out.
+//! Changes a site's records, and claims the pipelines that write there. No other code writes a site's record.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -26,82 +24,71 @@ const TRIES: u32 = 20;
 pub(crate) type PromotionReceipts = BTreeMap<String, Value>;
 
 impl ClusterView {
-    /// Carries out those of `actions` that fence, release or record, in order and as `owner`.
-    ///
-    /// # Errors
-    /// Transient, if a site does not answer, or if another command has changed its record.
-    pub(crate) async fn execute(
-        &mut self,
-        actions: &[TransitionAction],
-        owner: &OwnerId,
-    ) -> Result<()> {
-        for action in actions {
-            match action {
-                TransitionAction::Fence(site) => {
-                    self.sites.borrow(*site, owner).await?;
-                    let backend = self.sites.backend(*site)?;
-                    for id in &backend.pipelines {
-                        fence(&backend.endpoint, id, owner, None).await?;
-                    }
-                }
-                TransitionAction::Release(site) => {
-                    let control = ControlRecord::read(self.sites.control(*site)?).await?;
-                    if self.sites.reading_in(&control, *site)? != *self.topology.reading(*site) {
-                        return Err(self.overtaken(*site));
-                    }
-                    let backend = self.sites.backend(*site)?;
-                    for id in &backend.pipelines {
-                        release(&backend.endpoint, id, owner, None).await?;
-                    }
-                }
-                _ => {
-                    for warning in self
-                        .record(std::slice::from_ref(action), &PromotionReceipts::new())
-                        .await?
-                    {
-                        tracing::warn!("{warning}");
-                    }
-                }
-            }
+    /// Claims the pipelines that write to `site` as `owner`, so that no earlier process can write there.
+    pub(crate) async fn fence_site(&self, site: ConfiguredSite, owner: &OwnerId) -> Result<()> {
+        self.sites.borrow(site, owner).await?;
+        let backend = self.sites.backend(site)?;
+        for id in &backend.pipelines {
+            fence(&backend.endpoint, id, owner, None).await?;
         }
         Ok(())
     }
 
-    /// Carries out those of `actions` that write a record. A primary stores `receipts` with its
-    /// record. Returns a warning for each site that could not be informed.
+    /// Fences them, and removes their checkpoints and holds.
     ///
     /// # Errors
-    /// Those of [`ClusterView::execute`].
+    /// Transient, if the site does not answer, or if another command has changed its record.
+    pub(crate) async fn release_site(&self, site: ConfiguredSite, owner: &OwnerId) -> Result<()> {
+        let control = ControlRecord::read(self.sites.control(site)?).await?;
+        if self.sites.reading_in(&control, site)? != *self.topology.reading(site) {
+            return Err(self.overtaken(site));
+        }
+
+        let backend = self.sites.backend(site)?;
+        for id in &backend.pipelines {
+            release(&backend.endpoint, id, owner, None).await?;
+        }
+        Ok(())
+    }
+
+    /// Writes the records of a plan of `run`, whose last action is its caller's own work. A site that could not be
+    /// informed is informed by a later plan.
+    pub(crate) async fn record_all(&mut self, actions: &[TransitionAction]) -> Result<()> {
+        for action in actions {
+            self.record(action, &PromotionReceipts::new()).await?;
+        }
+        Ok(())
+    }
+
+    /// Carries out `action`, if it writes a record. A primary stores `receipts` with its record. Returns a warning if
+    /// the site could not be informed.
+    ///
+    /// # Errors
+    /// Those of [`ClusterView::release_site`].
     pub(crate) async fn record(
         &mut self,
-        actions: &[TransitionAction],
+        action: &TransitionAction,
         receipts: &PromotionReceipts,
-    ) -> Result<Vec<String>> {
-        let mut warnings = Vec::new();
-        for action in actions {
-            match action {
-                TransitionAction::Record(site, record) => {
-                    self.write(*site, record, receipts).await?;
-                    failpoint::reach("site-recorded");
-                    warnings.extend(self.remember().err().map(|error| {
-                        format!("this machine will not remember which site is primary: {error}")
-                    }));
-                }
-                TransitionAction::Inform(site, record) => {
-                    let limit = self.sites.timing.limits.answer;
-                    let written =
-                        tokio::time::timeout(limit, self.write(*site, record, receipts)).await;
-                    if !matches!(written, Ok(Ok(()))) {
-                        let address = &self.sites.pair.addresses[*site];
-                        warnings.push(format!(
-                            "{address} has not recorded which site is primary; `driftless run` tries again"
-                        ));
-                    }
-                }
-                _ => {}
+    ) -> Result<Option<String>> {
+        match action {
+            TransitionAction::Record(site, record) => {
+                self.write(*site, record, receipts).await?;
+                failpoint::reach("site-recorded");
+                let failure = self.remember().err();
+                Ok(failure.map(|error| {
+                    format!("this machine will not remember which site is primary: {error}")
+                }))
             }
+            TransitionAction::Inform(site, record) => {
+                let limit = self.sites.timing.limits.answer;
+                let written =
+                    tokio::time::timeout(limit, self.write(*site, record, receipts)).await;
+                let address = &self.sites.pair.addresses[*site];
+                Ok((!matches!(written, Ok(Ok(()))))
+                    .then(|| format!("{address} has not recorded which site is primary; `driftless run` tries again")))
+            }
+            _ => Ok(None),
         }
-        Ok(warnings)
     }
 
     /// Adds `receipts` to those of a site that is the primary already.

@@ -20,7 +20,6 @@ use driftless_teleport::test_cluster_check::TestClusterCheck;
 
 use crate::sites::cluster_sites::ClusterSites;
 use crate::sites::observe::{CommandEvidence, own_record};
-use crate::sites::site_records::PromotionReceipts;
 
 /// Why a pipeline may write to its destination.
 #[derive(Clone)]
@@ -152,9 +151,7 @@ impl DestinationDemoter for ReplicaEnrollment {
                 .decide_with(LifecycleCommand::Copy(self.to), facts)
                 .await;
             let actions = actions.map_err(|error| refused(error, &self.pipeline))?;
-            view.record(&actions, &PromotionReceipts::new())
-                .await
-                .map(drop)
+            view.record_all(&actions).await
         })
     }
 }

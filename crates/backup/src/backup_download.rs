@@ -215,7 +215,11 @@ impl<'r> BackupLogSearch<'r> {
         for (name, parts) in &self.parts {
             if snapshot_of(name).is_some_and(|(number, time)| {
                 number > last.number + 1 && time.as_second() >= last.written.as_second()
-            }) && self.repository.header(parts[0].clone()).await?.is_some()
+            }) && self
+                .repository
+                .header_unless_denied(&mut parts[0].clone())
+                .await?
+                .is_some()
             {
                 return Ok(Some(name));
             }
@@ -411,10 +415,10 @@ impl<'r> BackupLogSearch<'r> {
         snapshot: &CompleteBackupSnapshot,
         index: usize,
     ) -> Result<Option<Vec<ChangeBatch>>> {
-        let Some(object) = self.part(snapshot, index) else {
+        let Some(mut object) = self.part(snapshot, index) else {
             return Ok(None);
         };
-        let Some(header) = self.repository.header(object).await? else {
+        let Some(header) = self.repository.header_unless_denied(&mut object).await? else {
             return Ok(None);
         };
         self.repository

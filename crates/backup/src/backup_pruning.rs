@@ -26,7 +26,7 @@ pub struct BackupPruneReport {
     pub horizon: Timestamp,
     /// Number of snapshots.
     pub snapshots: usize,
-    /// Number of objects: entries, and parts of snapshots.
+    /// Number of objects: entries, parts of snapshots, and heartbeats.
     pub objects: u64,
     /// Their bytes.
     pub bytes: u64,
@@ -111,6 +111,7 @@ impl BackupRepository {
         let mut old = self
             .log_until("", horizon.number)
             .chain(stream::iter(parts))
+            .chain(self.heartbeats_before(horizon.number))
             .inspect_ok(|object| {
                 pruned.objects += 1;
                 pruned.bytes += object.size;
@@ -225,9 +226,9 @@ impl BackupRepository {
     /// Returns where the backup was last pruned. Any writer could say so, and so no restore is refused because of it.
     pub(crate) async fn horizon(&self) -> Result<Option<BackupPruneHorizon>> {
         let markers: Vec<_> = self.store.list(HORIZONS, "").try_collect().await?;
-        for marker in markers.into_iter().rev() {
+        for mut marker in markers.into_iter().rev() {
             if let Some(horizon) = BackupPruneHorizon::parse(&marker.name)
-                && self.header(marker).await?.is_some()
+                && self.header_unless_denied(&mut marker).await?.is_some()
             {
                 return Ok(Some(horizon));
             }

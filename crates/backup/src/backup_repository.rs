@@ -5,7 +5,7 @@ use std::future::ready;
 use std::sync::Arc;
 use std::time::Duration;
 
-use driftless_core::error::{Error, Result};
+use driftless_core::error::{Error, ErrorKind, Result};
 use driftless_journal::relay::blocking;
 use driftless_objects::config_keys::{ObjectEndpointSettings, ObjectLocation};
 use driftless_objects::object_layout::ObjectLayout;
@@ -129,13 +129,21 @@ impl BackupRepository {
         let mut markers = self.store.list(BRANCHES, "");
         while let Some(marker) = markers.try_next().await? {
             let branch = self.branch(&marker.name[BRANCHES.len()..])?;
-            if self.header(marker).await?.is_some()
+            if let Ok(Some(_)) = self.header(marker).await
                 && let Ok(Some(newest)) = Box::pin(branch.newest()).await
             {
                 branches.push((branch, newest));
             }
         }
         Ok(branches)
+    }
+
+    /// Whether this part of a backup has any object.
+    ///
+    /// # Errors
+    /// Those of the bucket.
+    pub async fn has_contents(&self) -> Result<bool> {
+        Ok(self.store.exists().await? && self.store.list("", "").try_next().await?.is_some())
     }
 
     /// Creates an object. Returns false if readers would see another one under its name.
@@ -195,6 +203,35 @@ impl BackupRepository {
         }))
     }
 
+    /// Like [`Self::header`], but notes in `object` if the bucket refuses just this one, as it does once its encryption
+    /// key is retired. Only a reader that needs the object then fails.
+    pub(crate) async fn header_unless_denied(
+        &self,
+        object: &mut ListedObject,
+    ) -> Result<Option<BackupObjectHeader>> {
+        match self.header(object.clone()).await {
+            Err(error) if error.kind() == ErrorKind::Refused => {
+                object.obstacle = Some(ObjectSkipReason::Denied);
+                Ok(None)
+            }
+            header => header,
+        }
+    }
+
+    /// Fails with the bucket's own words, if it refuses `object`.
+    async fn explain_denial(&self, object: &ListedObject) -> Result<()> {
+        if object.obstacle == Some(ObjectSkipReason::Denied)
+            && !matches!(self.settings.location, ObjectLocation::Folder(_))
+        {
+            self.header(ListedObject {
+                obstacle: None,
+                ..object.clone()
+            })
+            .await?;
+        }
+        Ok(())
+    }
+
     /// Reads the rest of an object, and calls `work` with all its bytes. `None` if it has the wrong size.
     pub(crate) async fn read<T: Send + 'static>(
         &self,
@@ -235,8 +272,9 @@ impl BackupRepository {
         id: Option<&'a str>,
         objects: BoxStream<'a, Result<ListedObject>>,
     ) -> BoxStream<'a, Result<BackupLogObject>> {
-        let header = move |object: ListedObject| async move {
-            Ok((object.clone(), self.header(object).await?))
+        let header = move |mut object: ListedObject| async move {
+            let header = self.header_unless_denied(&mut object).await?;
+            Ok((object, header))
         };
         let check = move |(object, mut header): (ListedObject, Option<BackupObjectHeader>)| async move {
             let entry = header
@@ -275,19 +313,35 @@ impl BackupRepository {
             .iter()
             .filter(is_readable)
             .filter_map(|(name, _)| Some(snapshot_of(name)?.0));
-        for number in readable.chain([1]).collect::<BTreeSet<_>>() {
-            let after = before(number);
+        let starts = Vec::from_iter(BTreeSet::from_iter(readable.chain([1])));
+
+        // Any entry will do, so a bad one stops nothing. The steps double, because many may be bad in the same way.
+        let steps = std::iter::successors(Some(0), |index| Some(index * 2 + 1));
+        let tried = steps
+            .take_while(|index| index + 1 < starts.len())
+            .chain([starts.len() - 1]);
+        let mut failure = None;
+        for index in tried {
+            let after = before(starts[index]);
             let mut first = self.entries(None, self.log(&after).take(4).boxed());
-            while let Some(logged) = first.try_next().await? {
+            while let Some(logged) = first.next().await {
                 match logged {
-                    BackupLogObject::Entry(entry, ..) => return Ok(Some(entry.backup)),
-                    BackupLogObject::Foreign(_) => is_empty = false,
-                    BackupLogObject::Unreadable(object) => unreadable = Some(object),
+                    Ok(BackupLogObject::Entry(entry, ..)) => return Ok(Some(entry.backup)),
+                    Ok(BackupLogObject::Foreign(_)) => is_empty = false,
+                    Ok(BackupLogObject::Unreadable(object)) => unreadable = Some(object),
+                    Err(error) => {
+                        failure = Some(error);
+                        break;
+                    }
                 }
             }
         }
 
+        if let Some(error) = failure {
+            return Err(error);
+        }
         if let Some(object) = unreadable {
+            self.explain_denial(&object).await?;
             let readable = self
                 .log("")
                 .try_filter(|object| ready(object.obstacle.is_none()))
@@ -342,6 +396,7 @@ impl BackupRepository {
             return Ok(());
         };
         let mut end = u64::MAX;
+        let mut is_at_end = true;
         for start in starts(parts).into_iter().rev() {
             let after = before(start);
             let objects: Vec<_> = self
@@ -353,10 +408,18 @@ impl BackupRepository {
                 .flat_map(|some| self.entries(Some(&id), stream::iter(some).map(Ok).boxed()))
                 .boxed();
             while let Some(logged) = entries.try_next().await? {
-                if let BackupLogObject::Entry(entry, _, Some(hash)) = logged
-                    && !visit(*entry, hash)
-                {
-                    return Ok(());
+                match logged {
+                    BackupLogObject::Entry(entry, _, Some(hash)) => {
+                        is_at_end = false;
+                        if !visit(*entry, hash) {
+                            return Ok(());
+                        }
+                    }
+                    // An older entry must not pass for the newest.
+                    BackupLogObject::Unreadable(object) if is_at_end => {
+                        self.explain_denial(&object).await?
+                    }
+                    _ => {}
                 }
             }
         }

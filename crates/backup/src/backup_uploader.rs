@@ -15,11 +15,13 @@ use driftless_lifecycle::{PrimaryClaim, Timeline, TimelineId};
 use driftless_objects::object_storage::find;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use jiff::{SignedDuration, Timestamp};
+use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use uuid::Uuid;
 
 use crate::age_encryption::hash;
 use crate::backup_repository::{BackupLogObject, BackupRepository, OBJECTS, RECENT};
+use crate::heartbeat_backup::{HeartbeatSet, MergedSet};
 use crate::json_lines::BackupLineEncoder;
 use crate::manifest_format::{
     BRANCHES, BackedUpBrakeState, BackedUpFile, BackupEntryManifest, BackupOriginPipeline,
@@ -67,6 +69,8 @@ pub struct BackupUploader {
     origin: BackupOriginPipeline,
     /// The newest entry that this writer knows of, and its hash.
     head: Option<(BackupEntryManifest, String)>,
+    /// The heartbeats that have changed since some were last written.
+    pub(crate) heartbeats: Mutex<HeartbeatSet>,
 }
 
 impl BackupUploader {
@@ -86,6 +90,7 @@ impl BackupUploader {
             items,
             origin,
             head: None,
+            heartbeats: Mutex::default(),
         }
     }
 
@@ -178,7 +183,23 @@ impl BackupUploader {
 
         let mut encoder = BackupLineEncoder::default();
         files.iter().for_each(|file| encoder.file(file));
-        self.append(entry, encoder.lines).await.map(|()| snapshot)
+        self.append(entry, encoder.lines).await?;
+        self.write_heartbeats().await;
+        Ok(snapshot)
+    }
+
+    /// Writes the heartbeats that have changed. A failure costs nothing that the agents do not send again.
+    pub(crate) async fn write_heartbeats(&self) {
+        let mut set = std::mem::take(&mut *self.heartbeats.lock());
+        let Some((head, _)) = &self.head else { return };
+        if head.brake.hold.is_some() {
+            set.forget_ends();
+        }
+        if !set.is_empty()
+            && let Err(error) = self.repository.write_heartbeats(head, set).await
+        {
+            tracing::warn!(%error, "the backup lacks the newest heartbeats");
+        }
     }
 
     /// Finds the end of this writer's chain. Returns its last entries, the newest first.
@@ -475,11 +496,17 @@ impl BackupUploader {
         let keys = Arc::clone(&self.repository.keys);
         let mut encoder = BackupLineEncoder::new(self.items.clone());
         let own = name.clone();
-        let (items, object) = blocking("write a backup", move || {
+        let (items, object, heartbeats) = blocking("write a backup", move || {
             pages.into_iter().for_each(|page| encoder.page(&page));
-            Ok((encoder.rows, keys.seal(&own, None, &encoder.lines)?))
+            Ok((
+                encoder.rows,
+                keys.seal(&own, None, &encoder.lines)?,
+                encoder.heartbeats,
+            ))
         })
         .await?;
+        // The changes that a shipper has read are newer than the pages of a snapshot.
+        self.heartbeats.lock().merge(heartbeats, MergedSet::Own);
         let bytes = object.len() as u64;
         let is_taken = || {
             Error::transient(format!(

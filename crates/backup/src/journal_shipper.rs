@@ -17,6 +17,7 @@ use driftless_journal::{
 use jiff::Timestamp;
 
 use crate::backup_uploader::BackupUploader;
+use crate::heartbeat_backup::MergedSet;
 use crate::json_lines::BackupLineEncoder;
 use crate::manifest_format::{
     BackedUpBrakeState, BackedUpFile, BackupEntryManifest, CompleteBackupSnapshot,
@@ -28,6 +29,8 @@ const IDLE_ROUNDS: u32 = 3;
 /// LIMIT: rounds after which the writer checks that the bucket still has what a restore needs: a minute.
 const CHECK_ROUNDS: u32 = 6;
 
+/// LIMIT: rounds between two objects with heartbeats: two minutes.
+const HEARTBEAT_ROUNDS: u32 = 12;
 /// LIMIT: rounds after which it also looks for holes before the newest snapshot: an hour.
 const SURVEY_ROUNDS: u32 = 360;
 /// LIMIT: entries after which a series gets a roll-up: two busy hours. From 100 ms away, a restore reads them in 3 s.
@@ -81,6 +84,8 @@ struct JournalShippingSession {
     rounds: u32,
     /// The round from which on a proof is worth an entry of its own.
     proof_due: u32,
+    /// The round in which the next heartbeats are written.
+    heartbeats_due: u32,
 }
 
 impl JournalShipper {
@@ -163,6 +168,11 @@ impl JournalShipper {
             let hold = session.entry.brake.hold.clone();
             let shipped_until = session.entry.complete;
             session.entry.latest = encoder.latest;
+            let heartbeats = std::mem::take(&mut encoder.heartbeats);
+            self.uploader
+                .heartbeats
+                .lock()
+                .merge(heartbeats, MergedSet::Other);
             if let Some((snapshot, start)) = snapshot {
                 Box::pin(self.snapshot(&mut session, snapshot, start)).await?;
             }
@@ -172,6 +182,7 @@ impl JournalShipper {
                 files: shipped,
                 rounds,
                 proof_due,
+                heartbeats_due,
                 ..
             } = &mut *session;
             files
@@ -216,6 +227,10 @@ impl JournalShipper {
                     Box::pin(self.update_earliest(entry, *rounds)).await?;
                 }
 
+                if entry.snapshot.is_some() && *rounds >= *heartbeats_due {
+                    *heartbeats_due = *rounds + HEARTBEAT_ROUNDS;
+                    Box::pin(self.uploader.write_heartbeats()).await;
+                }
                 *rounds += 1;
                 self.was_restorable |= entry.snapshot.is_some();
                 let session = self.session.insert(session);
@@ -354,6 +369,7 @@ impl JournalShipper {
                 files: Vec::new(),
                 rounds: 0,
                 proof_due: 0,
+                heartbeats_due: 0,
             })))
         })
         .await

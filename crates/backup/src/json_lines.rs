@@ -18,6 +18,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::ser::Formatter;
 use serde_json::value::RawValue;
 
+use crate::heartbeat_backup::HeartbeatSet;
 use crate::manifest_format::{BackedUpFile, OBJECT_BYTES};
 
 /// LIMIT: bytes of a decoded batch. The allocator reuses buffers of this size at once.
@@ -162,6 +163,8 @@ pub(crate) struct BackupLineEncoder {
     /// Number of rows, without those of pseudo-tables.
     pub(crate) rows: u64,
     pub(crate) latest: Option<Timestamp>,
+    /// The heartbeats of agents among the rows. They are in no line.
+    pub(crate) heartbeats: HeartbeatSet,
     items: Option<JournalItemReader>,
     table: Option<Arc<SourceTable>>,
     partition: Option<PartitionId>,
@@ -249,6 +252,14 @@ impl BackupLineEncoder {
 
     /// Adds a row, unless it is a heartbeat. A body that cannot be decoded is kept as it is.
     pub(crate) fn row(&mut self, row: RowChange<'_>, partition: Option<&PartitionId>) -> bool {
+        if let Some(items) = self
+            .items
+            .as_ref()
+            .filter(|items| (items.is_agent)(row.key))
+        {
+            self.heartbeats.note(row, items.is_heartbeat(row));
+        }
+
         let mut value = None;
         let mut expires = None;
         if let (Some(items), ChangeOp::Put | ChangeOp::Patch) = (&self.items, row.op) {

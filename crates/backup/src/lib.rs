@@ -31,6 +31,7 @@ mod backup_uploader;
 mod download_plan;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzzing;
+mod heartbeat_backup;
 mod journal_shipper;
 mod json_lines;
 mod manifest_format;

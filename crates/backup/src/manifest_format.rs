@@ -18,6 +18,7 @@ pub(crate) const LOG: &str = "log/";
 pub(crate) const SNAPSHOTS: &str = "snapshots/";
 pub(crate) const BRANCHES: &str = "branches/";
 pub(crate) const HORIZONS: &str = "horizons/";
+pub(crate) const HEARTBEATS: &str = "heartbeats/";
 const ENDING: &str = ".jsonl.zst.age";
 const TIME: &str = "%Y%m%dT%H%M%SZ";
 /// LIMIT: an object is closed once its lines have this many bytes. A few objects are in memory at a time.
@@ -365,6 +366,19 @@ pub(crate) fn snapshot_name(number: u64, time: Timestamp, unique: u32) -> String
 pub(crate) fn snapshot_of(name: &str) -> Option<(u64, Timestamp)> {
     let mut fields = name.strip_prefix(SNAPSHOTS)?.split('-');
     Some((fields.next()?.parse().ok()?, fields.next()?.parse().ok()?))
+}
+
+/// Returns the beginning of the names of the heartbeats that follow the entry `number`.
+pub(crate) fn heartbeats_prefix(number: u64) -> String {
+    format!("{HEARTBEATS}{number:012}")
+}
+
+pub(crate) fn heartbeats_name(number: u64, time: Timestamp, unique: u32) -> String {
+    format!(
+        "{}-{}-{unique:08x}{ENDING}",
+        heartbeats_prefix(number),
+        time.strftime(TIME)
+    )
 }
 
 pub(crate) fn part_name(snapshot: &str, index: usize) -> String {

@@ -15,6 +15,8 @@ pub struct JournalItemReader {
     pub policy: Arc<dyn DamagePolicy>,
     /// Says under which keys nodes and servers announce themselves.
     pub is_presence: fn(&[u8]) -> bool,
+    /// Says which of those keys belong to the agents through which users reach their resources.
+    pub is_agent: fn(&[u8]) -> bool,
 }
 
 impl JournalItemReader {

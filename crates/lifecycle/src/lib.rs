@@ -11,6 +11,7 @@ mod earlier_promotion;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzzing;
 mod record;
+pub mod recovery_point;
 mod refusal;
 mod site_identity;
 mod timeline;

@@ -182,17 +182,21 @@ impl Refusal {
                 "{} is already the primary, and does not have the state of {at}; auth servers may be using it",
                 named(*site)
             ),
-            Self::AfterDamage(at, hold) => format!(
-                "{at} is too late, because the damage had begun: {}",
-                hold.cause()
-            ),
+            Self::AfterDamage(at, hold) => describe_late_time(*at, hold),
             Self::Held(hold) => format!("the brake holds it, because {}", hold.cause()),
         }
     }
 }
 
+pub(crate) fn describe_late_time(time: Timestamp, hold: &BrakeHold) -> String {
+    format!(
+        "{time} is too late, because the damage had begun: {}",
+        hold.cause()
+    )
+}
+
 impl AdvisedCommand {
-    fn purpose(self) -> String {
+    pub(crate) fn purpose(self) -> String {
         match self {
             Self::Promote => "Fail over".to_owned(),
             Self::PromoteSite(site) => format!("Continue from {site}"),

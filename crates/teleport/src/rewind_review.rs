@@ -18,6 +18,10 @@ use crate::change_freeze::TeleportWriterRole;
 use crate::resource_name::name;
 use crate::vital_items::{self, NAME, authority_type, private_keys, resource};
 
+const LOCKS: &[u8] = b"/locks/";
+/// LIMIT: locks that a question names.
+const NAMED_LOCKS: usize = 5;
+
 /// Which version of some items a cluster gets when it goes back.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RewindVersionChoice {
@@ -87,6 +91,12 @@ pub struct RewindComparison {
     /// The later revocations that have expired by this machine's clock. That clock may be wrong, so they are written
     /// with their expiry, but not reported.
     lapsed: BTreeMap<Vec<u8>, BackendItem>,
+    /// The keys of the later locks that an operator has removed again.
+    lifted: BTreeSet<Vec<u8>>,
+    /// A lock that was deleted up to this time was lifted on purpose. After it, the damage may have deleted it.
+    good_until: UnixMicros,
+    /// Set while the later state lacks the cluster: the values of `credentials` in the last state that had it.
+    before_loss: Option<Vec<bool>>,
     bots: BTreeSet<String>,
     /// Whether the backend was reinstalled since.
     is_other_cluster: bool,
@@ -95,6 +105,14 @@ pub struct RewindComparison {
 }
 
 impl RewindComparison {
+    /// Creates the comparison for a cluster whose changes are good up to the time `good_until`.
+    pub fn new(good_until: UnixMicros) -> Self {
+        Self {
+            good_until,
+            ..Self::default()
+        }
+    }
+
     /// Whether a review needs the item under `key`.
     pub fn concerns(key: &[u8]) -> bool {
         vital_items::is_watched(key)
@@ -135,22 +153,48 @@ impl RewindComparison {
         let grants =
             access(row.key) == Some(AccessEffect::Grants) || factor_owner(row.key).is_some();
         if grants && !matches!(codec.expired(row, now), Ok(true)) {
-            self.credentials.insert(row.key.to_vec(), false);
+            self.credentials.insert(row.key.to_vec(), true);
         }
         if !grants || bot(row.key).is_some() || bound_bot(row.key, &value).is_some() {
             self.values.insert(row.key.to_vec(), value.into_owned());
         }
     }
 
-    /// Says that the next rows are a whole later state.
+    /// Says that the next rows are a whole later state. One without the cluster shows nothing of what was removed on
+    /// purpose.
     pub fn begin_later_state(&mut self) {
-        self.credentials
-            .values_mut()
-            .for_each(|exists| *exists = false);
+        self.before_loss
+            .get_or_insert_with(|| self.credentials.values().copied().collect());
+        self.set_credentials(false);
     }
 
-    /// Notes a later change, or a row of a later state. A lock that was deleted again is kept too, because the damage
-    /// may have deleted it.
+    /// Says that the next [keys](Self::note_good_key) are those of the last good state. What it has was not removed on
+    /// purpose, whatever the states after it lack.
+    pub fn begin_last_good_state(&mut self) {
+        self.before_loss = None;
+        self.set_credentials(false);
+    }
+
+    /// Notes a key of the last good state.
+    pub fn note_good_key(&mut self, key: &[u8]) {
+        if let Some(exists) = self.credentials.get_mut(key) {
+            *exists = true;
+        }
+    }
+
+    /// Says that the earlier state is itself the last good one, so that nothing was removed on purpose since.
+    pub fn revive_nothing(&mut self) {
+        self.before_loss = None;
+        self.set_credentials(true);
+    }
+
+    fn set_credentials(&mut self, value: bool) {
+        self.credentials
+            .values_mut()
+            .for_each(|exists| *exists = value);
+    }
+
+    /// Notes a later change, or a row of a later state. A lock that the damage may have deleted is kept too.
     pub fn later(&mut self, row: RowChange<'_>, codec: &dyn ItemCodec, now: UnixMicros) {
         if row.op == ChangeOp::Clear {
             return self.begin_later_state();
@@ -160,6 +204,13 @@ impl RewindComparison {
         }
         if let Some(exists) = self.credentials.get_mut(row.key) {
             *exists = row.op != ChangeOp::Delete;
+        }
+        let is_lifted =
+            row.op == ChangeOp::Delete && row.key.starts_with(LOCKS) && row.at <= self.good_until;
+        if is_lifted {
+            self.candidates.remove(row.key);
+            self.lapsed.remove(row.key);
+            self.lifted.insert(row.key.to_vec());
         }
 
         let Some(item) = (row.op == ChangeOp::Put)
@@ -211,7 +262,9 @@ impl RewindComparison {
     /// Notes a row of a state that may be later, or earlier. It only adds a revocation or a key of recordings that no row
     /// before it had.
     pub fn undated(&mut self, row: RowChange<'_>, codec: &dyn ItemCodec, now: UnixMicros) {
-        let is_known = self.values.contains_key(row.key) || self.candidates.contains_key(row.key);
+        let is_known = self.values.contains_key(row.key)
+            || self.candidates.contains_key(row.key)
+            || self.lifted.contains(row.key);
         let may_be_kept = matches!(
             access(row.key),
             Some(AccessEffect::Revokes | AccessEffect::Decrypts)
@@ -227,6 +280,9 @@ impl RewindComparison {
         let is_lost = vital_items::loss_of_identity(key, &earlier, &later).is_some();
         if key == NAME {
             self.is_other_cluster |= is_lost && later["spec"]["cluster_id"].is_string();
+            if !is_lost {
+                self.before_loss = None;
+            }
             return;
         }
 
@@ -283,8 +339,7 @@ impl RewindComparison {
         for (key, item) in &self.candidates {
             let (is_wanted, list) = match access(key) {
                 Some(AccessEffect::Revokes) => (
-                    choices.locks != Some(RewindVersionChoice::Earlier)
-                        || !key.starts_with(b"/locks/"),
+                    choices.locks != Some(RewindVersionChoice::Earlier) || !key.starts_with(LOCKS),
                     &mut found.kept_locks,
                 ),
                 Some(_) => (self.keeps_private_keys(key), &mut found.kept_keys),
@@ -310,6 +365,13 @@ impl RewindComparison {
             }
         }
 
+        for (exists, existed) in self
+            .credentials
+            .values_mut()
+            .zip(self.before_loss.into_iter().flatten())
+        {
+            *exists = existed;
+        }
         let removed = self.credentials.iter().rev().filter(|(key, exists)| {
             // A user stands for its second factors.
             let owner =
@@ -353,27 +415,39 @@ impl RewindComparison {
     fn question_of_locks(&self) -> Option<CommandObjection> {
         let targets: Vec<_> = self
             .candidates
-            .values()
-            .map(|item| resource(&item.value)["spec"]["target"].clone())
+            .iter()
+            .map(|(key, item)| (key, resource(&item.value)["spec"]["target"].clone()))
             .collect();
-        let is_locked = |user: &String, roles: &[String]| {
-            targets.iter().any(|target| {
-                target["user"] == *user || roles.iter().any(|role| target["role"] == *role)
-            })
-        };
-
-        let mut admins = self
+        let admins = self
             .users
             .iter()
-            .filter(|(_, roles)| roles.iter().any(|role| self.admin_roles.contains(role)))
-            .peekable();
-        (admins.peek().is_some() && admins.all(|(user, roles)| is_locked(user, roles))).then(|| {
-            CommandObjection::new(
-                "the newer locks shut out every administrator; `tctl` on an auth server can still remove them",
-            )
-            .with_remedy("To keep them, add", "--locks later")
-            .with_remedy("To drop all newer locks, add", "--locks earlier")
-        })
+            .filter(|(_, roles)| roles.iter().any(|role| self.admin_roles.contains(role)));
+
+        let mut locks = BTreeSet::new();
+        for (user, roles) in admins {
+            let (key, _) = targets.iter().find(|(_, target)| {
+                target["user"] == *user || roles.iter().any(|role| target["role"] == *role)
+            })?;
+            locks.insert(name(key, false));
+        }
+        if locks.is_empty() {
+            return None;
+        }
+
+        let more = if locks.len() > NAMED_LOCKS {
+            ", …"
+        } else {
+            ""
+        };
+        let names = Vec::from_iter(locks.into_iter().take(NAMED_LOCKS)).join(", ");
+        let question = CommandObjection::new(format!(
+            "the newer locks shut out every administrator ({names}{more}); `tctl` on an auth server can still remove them"
+        ));
+        Some(
+            question
+                .with_remedy("To keep them, add", "--locks later")
+                .with_remedy("To drop all newer locks, add", "--locks earlier"),
+        )
     }
 
     /// Whether the later items have each private key that the item under `key` had. A rotation moves them.

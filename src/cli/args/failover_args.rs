@@ -71,7 +71,7 @@ fn side(text: &str) -> Result<PipelineSide, &'static str> {
     }
 }
 
-fn duration(text: &str) -> Result<Duration, String> {
+pub(super) fn duration(text: &str) -> Result<Duration, String> {
     unit_parsing::duration(text).ok_or_else(|| format!("it must be {}", unit_parsing::DURATION))
 }
 

@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
+use std::time::Duration;
 
 use clap::{
     ArgAction, ArgGroup, Args, CommandFactory as _, FromArgMatches as _, Parser, Subcommand,
@@ -515,15 +516,12 @@ pub(crate) struct RestoreArgs {
     #[command(flatten)]
     pub timeline: TimelineArg,
     /// `src` or `dst`, which becomes the primary; or sqlite:///DIR, postgresql://…, dynamodb://TABLE?region=…, firestore://… or etcd://…
-    #[arg(long, value_name = "URI")]
+    #[arg(long, value_name = "src|dst|URI", required_unless_present_any = ["identity", "at"])]
     pub to: Option<String>,
     /// The time or position to restore, or `end`; by default the end, or the moment before a disaster
-    #[arg(
-        long,
-        value_name = "TIME|POSITION",
-        required_unless_present_any = ["identity", "to"])]
+    #[arg(long, value_name = "TIME|POSITION")]
     pub at: Option<String>,
-    /// Restore the backup's files below this folder
+    /// Restore the backup's files below this folder; with `--to src` and no configuration, / is the default
     #[arg(long, value_name = "DIR", requires = "identity")]
     pub files_to: Option<PathBuf>,
     /// Restore its audit events there, as in `audit_events_uri`; once for each audit pipeline, by their names' order
@@ -535,6 +533,18 @@ pub(crate) struct RestoreArgs {
     /// Restore all but the state, which is in --to already
     #[arg(long, requires_all = ["identity", "to"])]
     pub skip_state: bool,
+    /// Declare the result production, so that its backup continues this one; any other restore to a URI is a branch
+    #[arg(long, requires_all = ["identity", "to"])]
+    pub production: bool,
+    /// Do nothing, with exit code 0, if the destination is not empty or the backup is; for an init container
+    #[arg(long, requires = "to", conflicts_with_all = ["force", "skip_state"])]
+    pub if_empty: bool,
+    /// Stay until an auth server runs on the restored backend; at most 15m, or this long
+    #[arg(long, value_name = "TIME", num_args = 0..=1, default_missing_value = "15m", value_parser = failover_args::duration)]
+    pub wait: Option<Duration>,
+    /// Restore only the state from the journal, although files, audit events or recordings are lost too
+    #[arg(long)]
+    pub accept_risk: bool,
     /// What the state keeps from later.
     #[command(flatten)]
     pub choices: backup_args::RewindChoiceArgs,

@@ -18,6 +18,7 @@ use serde_json::json;
 
 use super::{COLUMNS, TerminalStyle, UserMessage, refusal};
 use crate::cli::{command_receipts, replay_command, restore, result_printer};
+use crate::commands::cluster_confirmation::LiveBackendCause;
 use crate::pipeline::command_reports::ReplayReport;
 use crate::pipeline::pipeline_status::BackupStatus;
 use crate::verdict::ProcessStatus;
@@ -370,7 +371,10 @@ fn receipts_of_a_failover() {
     let promotions = promotions().map(|(title, one)| (title, command_receipts::promotion(&one)));
     let others = [
         ("promote: the next steps", command_receipts::steps(&steps)),
-        ("promote --wait", command_receipts::confirmed(&confirmed)),
+        (
+            "promote --wait",
+            command_receipts::confirmed(&confirmed, LiveBackendCause::Promotion),
+        ),
         ("resume", command_receipts::hold_preview(&waiting)),
         ("failback", command_receipts::failed_back(&failed_back)),
         ("failback: the end", command_receipts::after_failback(true)),
@@ -401,6 +405,7 @@ fn receipts_of_the_other_commands() {
         timeline: 2,
         rewind: consequences(),
         replaced: Some("s3://acme-backups/teleport/replaced".to_owned()),
+        members: Vec::new(),
     };
     let replayed = ReplayReport {
         name: "state".to_owned(),
@@ -424,7 +429,7 @@ fn receipts_of_the_other_commands() {
     let all = [
         (
             "restore, after a disaster",
-            restore::before_damage(&hold(), None),
+            restore::before_damage(&hold(), hold().before),
         ),
         (
             "restore in place",

@@ -27,6 +27,7 @@ use driftless_core::endpoint::{EndpointSettings, ScratchStore};
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{DataLayout, FindingSeverity, UnixMicros};
 use driftless_core::timing_settings::wall_clock;
+use driftless_lifecycle::recovery_point::{RecoveryOverrides, Wanted};
 use driftless_teleport::cluster_summary::{self, ClusterSettings, ClusterSummary};
 use driftless_teleport::filter::item_classes::ItemClass;
 use driftless_teleport::init::below;
@@ -42,7 +43,6 @@ use self::scratch_audit::{ScratchAuditSpace, ScratchAuditTable};
 use self::scratch_backend::DrillScratchBackend;
 use crate::backup::extra_file_backup;
 use crate::commands::promote::{self, PromotionReceipt};
-use crate::commands::rewind_review::{JournalWithEncoding, scratch_route};
 use crate::commands::standby_check::isolated;
 use crate::config::{BackupConfig, Config, PipelineConfig, StandbyConfig};
 use crate::pipeline::ca_pins;
@@ -50,7 +50,8 @@ use crate::pipeline::clone_once::copy;
 use crate::pipeline::live_status::LiveStatus;
 use crate::pipeline::scratch_folder::ScratchFolder;
 use crate::pitr::restore::{RestoreWriteOptions, restore};
-use crate::pitr::time_resolver::BackupHistory;
+use crate::recovery::gather::{ANYWHERE, HistoryState, JournalSelection, RecoveryGatherer};
+use crate::recovery::rewind_review::scratch_route;
 use crate::state_dir::{self, FailedDrill, StateDir};
 use crate::verdict::CopyKind;
 
@@ -300,20 +301,19 @@ pub(crate) async fn of_backup(
     let refused = |why: String| Error::config(why).during("rehearse a restore");
     program.require().map_err(refused)?;
 
-    let point = Box::pin(
-        BackupHistory::open(config, backup, None)
-            .await?
-            .default_point(),
-    )
-    .await?;
-    let name = point.download.last.origin.pipeline.clone();
-    let saved_license = point
+    let mut gatherer = RecoveryGatherer::new(config, JournalSelection::None, None, Some(backup));
+    let chosen =
+        Box::pin(gatherer.choose(Wanted::LastGood, ANYWHERE, RecoveryOverrides::default())).await?;
+    let HistoryState { reader, log, at } = gatherer.state_of(&chosen)?;
+    let (name, source) = (reader.name, reader.src);
+
+    let mut files = log
         .download
-        .files
-        .values()
+        .iter()
+        .flat_map(|download| download.files.values());
+    let saved_license = files
         .find(|file| file.path.ends_with("license.pem"))
         .cloned();
-    let JournalWithEncoding { log, source } = JournalWithEncoding::of_download(point.download)?;
     if source.layout() != DataLayout::Cluster {
         return Err(refused("the backup holds no Teleport cluster".to_owned()));
     }
@@ -324,7 +324,6 @@ pub(crate) async fn of_backup(
     let scratch = ScratchFolder::new(&state, "drill")?.ok_or_else(busy)?;
     let store = ScratchStore::new(scratch.backend()?);
     let filling = scratch.filling("drill", source, &store);
-    let at = point.at.into();
     let restoring = restore(
         &filling,
         &filling.pipelines[0],
@@ -350,8 +349,8 @@ pub(crate) async fn of_backup(
             .chain(unusable(&contents))
             .collect(),
         warnings: Vec::from_iter(
-            point
-                .hold
+            chosen
+                .left_out
                 .map(|hold| format!("a restore stops early, because {}", hold.cause())),
         ),
         contents,
@@ -364,7 +363,7 @@ pub(crate) async fn of_backup(
     if rehearsal.problems.is_empty() {
         let license = saved_license
             .map(|file| {
-                extra_file_backup::restore(&file, &scratch.dir, false)
+                extra_file_backup::restore(&file, &scratch.dir, None)
                     .map(|()| below(&scratch.dir, &file.path))
             })
             .transpose()?;

@@ -1,58 +1,35 @@
 //! What follows a promotion: the operator's steps, the command `on_promote`, and the wait for the new cluster.
 
-use std::collections::BTreeMap;
 use std::process::Stdio;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use driftless_core::error::{Error, Result, root_cause};
-use driftless_core::model::{DataLayout, UnixMicros};
+use driftless_core::error::{Error, Result};
+use driftless_core::model::DataLayout;
 use driftless_core::telemetry::wait_registry::waiting;
-use driftless_core::timing_settings::wall_clock;
-use driftless_teleport::cluster_summary::{self, ClusterSettings};
-use driftless_teleport::proxy_lookup::auth_server_behind;
+use driftless_teleport::cluster_summary::{self};
 use futures_util::future::try_join_all;
-use reqwest::Url;
-use serde::Serialize;
-use serde_json::{Value, json};
+use serde_json::json;
 use tokio::io::AsyncWriteExt as _;
 use tokio::process::Command;
 use uzers::os::unix::UserExt as _;
 
 use super::operator_steps::{self, OperatorStep};
-use crate::commands::promote::{PromotionCandidate, PromotionReceipt};
-use crate::commands::standby_check::{SHELL, server_findings};
+use crate::commands::cluster_confirmation::{
+    LiveBackend, LiveBackendCause, RunningClusterEvidence,
+};
+use crate::commands::promote::PromotionCandidate;
+use crate::commands::standby_check::SHELL;
 use crate::config::Config;
 use crate::notify::{WebhookNotifier, WebhookPayload};
 use crate::pipeline::open_pipeline::OpenPipeline;
-use crate::pipeline::progress_probe::in_time;
 
 /// LIMIT: how long `on_promote` may take. A change in Route 53 takes about a minute.
 const HOOK: Duration = Duration::from_secs(300);
-
-/// Why no auth server appears, nearly always.
-const CAUSES: &str = "the usual causes are a wrong address in its `storage` (it then starts a new, empty \
-    cluster elsewhere: stop it) and missing permissions (see its log, and `driftless check --print-iam`)";
 
 /// The destinations that a [`crate::PreparedFailover`] has made live.
 pub struct PromotedDestinations {
     pub(crate) config: Config,
     pub(crate) replicas: Vec<PromotionCandidate>,
-}
-
-/// The evidence that a cluster runs on a promoted backend. Field names are stable: scripts read them.
-#[derive(Clone, Debug, Serialize)]
-pub struct RunningClusterEvidence {
-    /// The cluster's name.
-    pub cluster: String,
-    /// An auth server that has written a heartbeat there since the promotion, and has left the authorities as they
-    /// were.
-    pub server: String,
-    /// The cluster's public address, if it is known.
-    pub proxy: Option<String>,
-    /// Why that address does not lead to the promoted cluster; null if nothing says so.
-    pub proxy_error: Option<String>,
-    /// The auth server on the promoted backend to which that address leads; null if the proxy shows none.
-    pub proxy_server: Option<String>,
 }
 
 impl PromotedDestinations {
@@ -184,204 +161,16 @@ impl PromotedDestinations {
     /// # Errors
     /// Transient, if none comes within `patience`. Corrupt, if it has replaced an authority.
     pub async fn wait(&self, patience: Duration) -> Result<Vec<RunningClusterEvidence>> {
-        try_join_all(
-            self.clusters()
-                .into_iter()
-                .map(|replica| self.confirm(replica, patience)),
-        )
-        .await
-    }
-
-    async fn confirm(
-        &self,
-        PromotionCandidate {
-            slices, receipt, ..
-        }: &PromotionCandidate,
-        patience: Duration,
-    ) -> Result<RunningClusterEvidence> {
-        let route = OpenPipeline::open(&self.config, &slices[0])?;
-        let cluster = receipt.contents.cluster.clone();
-        let place = &route.sink.place;
-        let store = &*route.whole_sink;
-        let bodies = &*route.codecs()?[1];
-        tracing::info!(
-            "waiting for an auth server on {place}; the promotion stands if you stop waiting"
-        );
-        let none = |_| {
-            Error::transient(format!(
-                "cannot confirm cluster {cluster}: {place} is promoted, but no auth server has appeared there within \
-                 {} s; {CAUSES}",
-                patience.as_secs()
-            ))
+        let confirm = async |replica: &PromotionCandidate| {
+            let backend = LiveBackend {
+                config: &self.config,
+                route: OpenPipeline::open(&self.config, &replica.slices[0])?,
+                contents: &replica.receipt.contents,
+                heartbeats: &replica.receipt.heartbeats,
+                cause: LiveBackendCause::Promotion,
+            };
+            backend.confirm(patience).await
         };
-        let begun = Instant::now();
-        let server = tokio::time::timeout(patience, new_server(&route, receipt))
-            .await
-            .map_err(none)??;
-        let replaced = cluster_summary::read_authorities(store, bodies)
-            .await?
-            .replaced_since(&receipt.contents)
-            .join(", ");
-        if !replaced.is_empty() {
-            return Err(Error::corrupt(format!(
-                "cannot confirm cluster {cluster}: auth server {server} runs with other authorities than the promoted \
-                 ones ({replaced}), so it refuses every client; stop it, and check its `cluster_name`"
-            )));
-        }
-        if let Some(sign) =
-            wait_for_change_feed(&route, patience.saturating_sub(begun.elapsed())).await?
-        {
-            let causes = server_findings(&self.config, &route).await?;
-            let advice = causes.first().map_or_else(
-                || "its log has the reason".to_owned(),
-                |cause| format!("{}: {}", cause.what, cause.advice),
-            );
-            return Err(Error::transient(format!(
-                "cannot confirm cluster {cluster}: auth server {server} runs, but ignores new locks, because {sign}; \
-                 {advice}; the promotion stands, so correct that and run `promote --wait` again"
-            )));
-        }
-        let proxy = self
-            .config
-            .standby
-            .servers
-            .public_address(&ClusterSettings::read(store, bodies).await?);
-        let mut reached = Ok(None);
-        // A proxy starts some seconds after its auth server.
-        let deadline = Instant::now() + route.timing.limits.facts;
-        while let Some(address) = &proxy {
-            reached = Box::pin(server_behind(address, &route, receipt)).await;
-            if reached.is_ok() || Instant::now() > deadline {
-                break;
-            }
-            tokio::time::sleep(route.timing.periods.tick).await;
-        }
-        Ok(RunningClusterEvidence {
-            cluster,
-            server,
-            proxy,
-            proxy_error: reached.clone().err(),
-            proxy_server: reached.unwrap_or_default(),
-        })
-    }
-}
-
-/// Whether a server's heartbeat is newer than the one that was replicated, and has not expired.
-fn is_new((server, until): &(String, UnixMicros), receipt: &PromotionReceipt) -> bool {
-    receipt.heartbeats.get(server) < Some(until) && *until > wall_clock()
-}
-
-/// Returns the first auth server that runs on the promoted backend.
-async fn new_server(route: &OpenPipeline, receipt: &PromotionReceipt) -> Result<String> {
-    let guard = route
-        .heartbeats()
-        .ok_or_else(|| Error::bug("cannot read heartbeats without a guard"))?;
-    let mut hint = Some(Instant::now() + route.timing.limits.progress);
-    loop {
-        let servers = match guard.sink_servers().await {
-            // A starting server may lock its backend.
-            Err(error) if error.kind().is_transient() => BTreeMap::new(),
-            servers => servers?,
-        };
-        if let Some((server, _)) = servers.into_iter().find(|server| is_new(server, receipt)) {
-            return Ok(server);
-        }
-        if hint.take_if(|due| Instant::now() > *due).is_some() {
-            tracing::warn!("no auth server yet; if you have started one, {CAUSES}");
-        }
-        tokio::time::sleep(route.timing.periods.tick).await;
-    }
-}
-
-/// Waits until an auth server follows the changes of the promoted backend. Returns the sign that none does, if that is
-/// still so after `patience`.
-async fn wait_for_change_feed(route: &OpenPipeline, patience: Duration) -> Result<Option<String>> {
-    let begun = Instant::now();
-    let mut hint_after = Some(route.timing.limits.progress);
-    loop {
-        let answer = in_time(route, route.sink.inspector.missing_change_feed()).await;
-        match &answer {
-            _ if begun.elapsed() >= patience => return answer,
-            Ok(Some(sign)) => {
-                if hint_after
-                    .take_if(|after| begun.elapsed() > *after)
-                    .is_some()
-                {
-                    tracing::warn!(
-                        "an auth server runs, but ignores new locks, because {sign}; see its log"
-                    );
-                }
-            }
-            // The remedy may be a restart of the backend.
-            Err(error) if error.kind().is_transient() => {}
-            Ok(None) | Err(_) => return answer,
-        }
-        tokio::time::sleep(route.timing.periods.tick).await;
-    }
-}
-
-/// Returns the auth server to which the proxy at `address` leads, if it shows that. Fails unless a proxy of the cluster
-/// answers, or if its server does not run on the promoted backend.
-async fn server_behind(
-    address: &str,
-    route: &OpenPipeline,
-    receipt: &PromotionReceipt,
-) -> Result<Option<String>, String> {
-    let cluster = &receipt.contents.cluster;
-    let limit = route.timing.limits.answer;
-    let address = address.trim_start_matches("https://").trim_end_matches('/');
-    let url =
-        Url::parse(&format!("https://{address}/webapi/ping")).map_err(|error| error.to_string())?;
-    ping(url.clone(), cluster, limit).await?;
-
-    let asking = auth_server_behind(
-        url.host_str().unwrap_or(address),
-        url.port().unwrap_or(443),
-        cluster,
-    );
-    let (Ok(Some(id)), Some(guard)) = (
-        tokio::time::timeout(limit, asking).await,
-        route.heartbeats(),
-    ) else {
-        return Ok(None);
-    };
-    match guard
-        .sink_server(&id)
-        .await
-        .map_err(|error| error.to_string())?
-    {
-        Some(server) if is_new(&server, receipt) => Ok(Some(server.0)),
-        _ => Err(format!(
-            "the proxy there leads to auth server {id}, which does not use the promoted backend"
-        )),
-    }
-}
-
-/// Asks `/webapi/ping`, as `tsh` does first. Fails unless a proxy of `cluster` answers, with a valid certificate.
-async fn ping(url: Url, cluster: &str, limit: Duration) -> Result<(), String> {
-    /// LIMIT: bytes of the answer that are read. It has about a thousand.
-    const LONGEST: usize = 1 << 20;
-    let asked = async {
-        let mut answer = reqwest::Client::builder()
-            .timeout(limit)
-            .build()?
-            .get(url)
-            .send()
-            .await?
-            .error_for_status()?;
-        let mut body = Vec::new();
-        while body.len() < LONGEST
-            && let Some(chunk) = answer.chunk().await?
-        {
-            body.extend(chunk);
-        }
-        reqwest::Result::Ok(body)
-    };
-    let answer: Value = serde_json::from_slice(&asked.await.map_err(|error| root_cause(&error))?)
-        .unwrap_or_default();
-    if answer["cluster_name"] == cluster {
-        Ok(())
-    } else {
-        Err(format!("what answers there is no proxy of {cluster}"))
+        try_join_all(self.clusters().into_iter().map(confirm)).await
     }
 }

@@ -6,8 +6,8 @@ use std::time::Instant;
 
 use driftless_core::error::{Error, Result};
 use driftless_core::failpoint;
-use driftless_core::model::{FindingSeverity, PipelineRecord};
-use driftless_lifecycle::{SiteRole, TransitionAction};
+use driftless_core::model::{FindingSeverity, OwnerId, PipelineRecord};
+use driftless_lifecycle::{ConfiguredSite, SiteRole, TransitionAction};
 use driftless_teleport::cluster_summary::{self, ClusterSummary};
 use futures_util::future::try_join_all;
 
@@ -19,7 +19,8 @@ use crate::pipeline::open_pipeline::OpenPipeline;
 use crate::pipeline::pipeline_status::was_consistent;
 use crate::pipeline::source_readers::unchosen_readers;
 use crate::pipeline::{progress_probe, schema_sync};
-use crate::pipeline_ownership::PipelineOwnership;
+use crate::pipeline_ownership::{self, PipelineOwnership};
+use crate::recovery::execute::{PlanSteps, PromotionStage, execute};
 use crate::sites::site_records::{PromotionReceipts, fence, release};
 
 /// Fences every writer, records the new timelines, and removes the pipelines' records. `has_run` says whether the
@@ -36,90 +37,195 @@ pub(super) async fn seal(
 ) -> Result<()> {
     let mut all = Vec::new();
     for replica in replicas {
-        // While these live, no other process of this machine can write to the replica.
-        let mut owned = Vec::new();
-        for pipeline in replica.slices.iter().filter(|_| !replica.is_left_behind) {
-            let route = OpenPipeline::open(config, pipeline)?;
-            let ownership = own(&route.local, &route.timing.limits).await?;
-            owned.push((route, ownership));
-        }
-
-        let fenced = match Box::pin(replica.fence(&owned, has_run)).await {
-            Err(error) if replica.is_follower() => {
-                replica.leave_behind(error);
-                Vec::new()
-            }
-            fenced => fenced?,
-        };
+        let mut steps = RecordSteps::new(config, replica, has_run);
+        steps.run(PromotionStage::Fence).await?;
         failpoint::reach("promote-fenced");
-        all.push((replica, owned, fenced));
+        all.push(steps);
     }
 
     let mut receipts = BTreeMap::<String, PromotionReceipts>::new();
-    for (replica, owned, _) in all
+    for RecordSteps { replica, owned, .. } in all
         .iter_mut()
-        .filter(|(replica, ..)| !replica.receipt.promoted)
+        .filter(|steps| !steps.replica.receipt.promoted)
     {
         let receipt = &mut replica.receipt;
         if !replica.is_left_behind {
-            receipt
-                .warnings
-                .extend(Box::pin(schema_sync::go_live(&owned[0].0, receipt.source_used)).await);
+            let going_live = schema_sync::go_live(&owned[0].route, receipt.source_used);
+            receipt.warnings.extend(Box::pin(going_live).await);
         }
         receipt.seconds += begun.elapsed().as_secs_f64();
         receipt.promoted = true;
-        receipts
+
+        let of_cluster = receipts
             .entry(replica.cluster.sites.name().to_owned())
-            .or_default()
-            .insert(receipt.pipeline.clone(), receipt.stored());
+            .or_default();
+        of_cluster.insert(receipt.pipeline.clone(), receipt.stored());
     }
 
     let mut is_first = true;
-    for (replica, ..) in all
-        .iter_mut()
-        .filter(|(replica, ..)| !replica.is_follower())
-    {
-        let Some(receipts) = receipts.get(replica.cluster.sites.name()) else {
+    for steps in all.iter_mut().filter(|steps| !steps.replica.is_follower()) {
+        let Some(receipts) = receipts.remove(steps.replica.cluster.sites.name()) else {
             continue;
         };
         // Two pipelines may fill one database, which has one record.
         if !std::mem::take(&mut is_first) {
-            replica
-                .cluster
-                .refresh(replica.slices[0].destination())
-                .await;
+            let to = steps.replica.slices[0].destination();
+            steps.replica.cluster.refresh(to).await;
         }
-        Box::pin(replica.commit(receipts)).await?;
+        Box::pin(steps.commit(receipts)).await?;
         failpoint::reach("promote-marked");
     }
 
-    for (replica, owned, fenced) in all {
-        for ((route, ownership), record) in owned.iter().zip(fenced) {
-            // Remove the record last: as long as it exists, the next `promote` repeats these steps.
-            replica
-                .receipt
-                .warnings
-                .extend(drop_slot(config, route, !replica.receipt.source_used).await);
-            match release(&route.sink, &route.id, ownership.owner(), record).await {
-                Err(error) if replica.is_follower() => replica.receipt.warn(error.to_string()),
-                released => released?,
-            }
-        }
-        done(&replica.receipt)?;
+    // The records go last: as long as they exist, the next `promote` repeats these steps.
+    for mut steps in all {
+        steps.run(PromotionStage::Finish).await?;
+        done(&steps.replica.receipt)?;
     }
     Ok(())
 }
 
+/// Finishes the last steps of a promotion that may have crashed after it had recorded its timeline.
+pub(super) async fn finish_earlier(
+    config: &Config,
+    replica: &mut PromotionCandidate,
+) -> Result<()> {
+    let mut steps = RecordSteps::new(config, replica, false);
+    steps.run(PromotionStage::Commit).await?;
+    steps.replica.cluster.try_to_remember();
+
+    for pipeline in &steps.replica.slices.clone() {
+        let route = OpenPipeline::open(config, pipeline)?;
+        match progress_probe::inspect(&route).await {
+            Ok(None) => {}
+            Ok(Some(_)) => steps.owned.push(ClaimedPipeline {
+                owner: pipeline_ownership::identify(&route.local)?,
+                route,
+                fenced: None,
+                _ownership: None,
+            }),
+            Err(error) if steps.replica.is_follower() => {
+                steps.replica.receipt.warn(error.to_string())
+            }
+            Err(error) => return Err(error),
+        }
+    }
+    steps.run(PromotionStage::Finish).await
+}
+
+/// A pipeline that writes to a replica which is being promoted.
+struct ClaimedPipeline {
+    route: OpenPipeline,
+    owner: OwnerId,
+    /// Its record, as this command has fenced it.
+    fenced: Option<PipelineRecord>,
+    /// While this lives, no other process of this machine can write to the replica.
+    _ownership: Option<PipelineOwnership>,
+}
+
+/// The actions of a promotion that change a replica's records.
+struct RecordSteps<'a> {
+    config: &'a Config,
+    replica: &'a mut PromotionCandidate,
+    has_run: bool,
+    owned: Vec<ClaimedPipeline>,
+    receipts: PromotionReceipts,
+}
+
+impl<'a> RecordSteps<'a> {
+    fn new(config: &'a Config, replica: &'a mut PromotionCandidate, has_run: bool) -> Self {
+        Self {
+            config,
+            replica,
+            has_run,
+            owned: Vec::new(),
+            receipts: PromotionReceipts::new(),
+        }
+    }
+
+    async fn run(&mut self, stage: PromotionStage) -> Result<()> {
+        let actions = stage.select(&self.replica.actions);
+        Box::pin(execute(&actions, self)).await
+    }
+
+    /// Records the new timeline. From here on, the gate is open.
+    async fn commit(&mut self, receipts: PromotionReceipts) -> Result<()> {
+        self.receipts = receipts;
+        self.replica.decide().await?;
+        self.run(PromotionStage::Commit).await?;
+
+        let replica = &self.replica;
+        if !replica
+            .actions
+            .iter()
+            .any(|action| matches!(action, TransitionAction::Record(..)))
+        {
+            replica
+                .cluster
+                .add_receipts(replica.slices[0].destination(), &self.receipts)
+                .await?;
+        }
+        Ok(())
+    }
+}
+
+impl PlanSteps for RecordSteps<'_> {
+    async fn fence(&mut self, _: ConfiguredSite) -> Result<()> {
+        if self.replica.is_left_behind {
+            return Ok(());
+        }
+        for pipeline in &self.replica.slices {
+            let route = OpenPipeline::open(self.config, pipeline)?;
+            let ownership = own(&route.local, &route.timing.limits).await?;
+            self.owned.push(ClaimedPipeline {
+                route,
+                owner: ownership.owner().clone(),
+                fenced: None,
+                _ownership: Some(ownership),
+            });
+        }
+
+        match Box::pin(self.replica.fence(&mut self.owned, self.has_run)).await {
+            Err(error) if self.replica.is_follower() => {
+                self.replica.leave_behind(error);
+                self.owned.clear();
+                Ok(())
+            }
+            fenced => fenced,
+        }
+    }
+
+    async fn record(&mut self, action: &TransitionAction) -> Result<()> {
+        let warning = self.replica.cluster.record(action, &self.receipts).await?;
+        self.replica.receipt.warnings.extend(warning);
+        Ok(())
+    }
+
+    async fn release(&mut self, _: ConfiguredSite) -> Result<()> {
+        let is_follower = self.replica.is_follower();
+        let receipt = &mut self.replica.receipt;
+        for ClaimedPipeline {
+            route,
+            owner,
+            fenced,
+            ..
+        } in &mut self.owned
+        {
+            receipt
+                .warnings
+                .extend(drop_slot(self.config, route, !receipt.source_used).await);
+            match release(&route.sink, &route.id, owner, fenced.take()).await {
+                Err(error) if is_follower => receipt.warn(error.to_string()),
+                released => released?,
+            }
+        }
+        Ok(())
+    }
+}
+
 impl PromotionCandidate {
-    /// Fences the pipelines in `owned`, and returns their records.
-    async fn fence(
-        &mut self,
-        owned: &[(OpenPipeline, PipelineOwnership)],
-        has_run: bool,
-    ) -> Result<Vec<Option<PipelineRecord>>> {
-        let Some((route, _)) = owned.first() else {
-            return Ok(Vec::new());
-        };
+    /// Fences the pipelines in `owned`, and notes their records.
+    async fn fence(&mut self, owned: &mut [ClaimedPipeline], has_run: bool) -> Result<()> {
+        let route = &owned[0].route;
         let to = route.pipeline.destination();
         let previewed = self.cluster.topology.clone();
         self.cluster.refresh(to).await;
@@ -128,8 +234,7 @@ impl PromotionCandidate {
         // Another `promote` may have finished since the preview. Only its receipt saw the pipeline's records.
         if self.was_promoted(route).await? {
             self.receipt = PromotionReceipt::of_primary(&route.pipeline, &self.cluster);
-            self.decide().await?;
-            return Ok(vec![None; owned.len()]);
+            return self.decide().await;
         }
 
         // Its own last changes may have enrolled a replica.
@@ -142,9 +247,9 @@ impl PromotionCandidate {
             return Err(self.cluster.overtaken(to));
         }
 
-        let fencing = owned.iter().map(|(route, ownership)| {
-            fence(&route.sink, &route.id, ownership.owner(), self.own_epoch)
-        });
+        let fencing = owned
+            .iter()
+            .map(|one| fence(&one.route.sink, &one.route.id, &one.owner, self.own_epoch));
         let records = try_join_all(fencing).await?;
         // No resync runs in a demoted side, whatever a record from its time as the replica says.
         if self.receipt.source_used || self.role() != Some(SiteRole::Demoted) {
@@ -152,23 +257,9 @@ impl PromotionCandidate {
         }
 
         check_contents(route, has_run, &mut self.receipt).await?;
-        Ok(records)
-    }
 
-    /// Records the new timeline. From here on, the gate is open.
-    async fn commit(&mut self, receipts: &PromotionReceipts) -> Result<()> {
-        self.decide().await?;
-        let warnings = self.cluster.record(&self.actions, receipts).await?;
-        self.receipt.warnings.extend(warnings);
-
-        if !self
-            .actions
-            .iter()
-            .any(|action| matches!(action, TransitionAction::Record(..)))
-        {
-            self.cluster
-                .add_receipts(self.slices[0].destination(), receipts)
-                .await?;
+        for (pipeline, record) in owned.iter_mut().zip(records) {
+            pipeline.fenced = record;
         }
         Ok(())
     }

@@ -16,14 +16,15 @@ use driftless_core::endpoint::{PipelineSide, SchemaSyncScope};
 use driftless_core::error::{CommandObjection, Error, ErrorKind, Result};
 use driftless_core::failpoint;
 use driftless_core::model::{
-    BackendItem, BrakeHold, CheckFinding, DatasetKind, DetectedDamage, FindingSeverity, LaneClaim,
-    OwnerId, PipelineRecord, StoreItemCounts, TopicPartition, UnixMicros, commit_time,
+    BackendItem, BrakeHold, CheckFinding, DatasetKind, FindingSeverity, LaneClaim, OwnerId,
+    PipelineRecord, TopicPartition, UnixMicros, commit_time,
 };
 use driftless_core::page_reader::any_row;
 use driftless_core::timing_settings::wall_clock;
 use driftless_engine::session_plan;
 use driftless_engine::status_reason::StatusReason;
 use driftless_engine::write_admission::{Overrides, WriteRefusal, admit};
+use driftless_lifecycle::recovery_point::Chosen;
 use driftless_lifecycle::{
     AdvisedCommand, LifecycleCommand, SiteRole, TransitionAction, TransitionOverrides,
 };
@@ -35,8 +36,7 @@ use jiff::Timestamp;
 use self::address_change_guard::AddressChangeGuard;
 use self::rewind::PreparedRewindState;
 use self::source_probe::SourceProbeDepth;
-use crate::commands::promote::catch_up::catch_up;
-use crate::commands::promote::mark_primary::{drop_slot, seal};
+use crate::commands::promote::mark_primary::seal;
 use crate::commands::{standby_check, status};
 use crate::config::{BackupKeyring, Config, PipelineConfig, SnapshotConfig};
 use crate::pipeline::command_lock::CommandLock;
@@ -48,10 +48,11 @@ use crate::pipeline::source_readers;
 use crate::pipeline::status_reasons::StatusReasons;
 use crate::pipeline_ownership;
 use crate::pitr::time_resolver::{earliest_commit, last_proven_time};
+use crate::recovery::gather::replica_holds::read_hold;
+use crate::recovery::gather::{RecoveryGatherer, damage_of_primary};
 use crate::sites::observe::{ClusterView, CommandEvidence};
-use crate::sites::site_records::release;
 
-pub use self::after_promotion::{PromotedDestinations, RunningClusterEvidence};
+pub use self::after_promotion::PromotedDestinations;
 pub use self::catch_up::StopServers;
 pub use self::operator_steps::OperatorStep;
 pub use self::promotion_receipt::{PromotionReceipt, ReplicaObjectCounts};
@@ -63,12 +64,14 @@ mod held_changes;
 pub(crate) mod mark_primary;
 pub(crate) mod object_promotion;
 pub(crate) mod operator_steps;
-mod outdated_replica;
+mod plan_steps;
 mod promotion_receipt;
+mod replica_age;
 mod replica_objections;
 mod rewind;
 mod source_activity;
 mod source_probe;
+mod state_choice;
 
 /// The warning for a copy that is complete, but may be out of date.
 const STALE: &str =
@@ -123,14 +126,13 @@ pub(crate) struct PromotionCandidate {
     /// The sites that decide for it.
     pub cluster: ClusterView,
     options: FailoverOptions,
-    /// Its hold, or the one that the brake would record.
+    /// Its hold, with the moment before the damage.
     hold: Option<BrakeHold>,
-    /// What it had when it last caught up with accepted changes.
-    consent: Option<StoreItemCounts>,
     /// Up to when it has the changes, if that is known.
     applied: Option<Timestamp>,
-    /// Up to when its history was searched for disasters that it has got without a hold.
-    judged_until: Option<Timestamp>,
+    gatherer: RecoveryGatherer,
+    /// The earlier state that it is to get, until that is prepared.
+    chosen: Option<Chosen>,
     /// What the life cycle has decided. Audit events follow the decision on their cluster's state.
     actions: Vec<TransitionAction>,
     /// Whether it holds audit events, and is used as it is: they never hold a cluster back.
@@ -167,9 +169,9 @@ impl PromotionCandidate {
             cluster,
             options: options.clone(),
             hold: None,
-            consent: None,
             applied: None,
-            judged_until: None,
+            gatherer: state_choice::open_gatherer(config, &slices[0], options),
+            chosen: None,
             actions: Vec::new(),
             is_left_behind: false,
         };
@@ -239,6 +241,8 @@ impl PromotionCandidate {
                     .is_replica(to)
                     .then_some(TransitionAction::CatchUp(to)),
             );
+            self.actions
+                .extend([TransitionAction::Fence(to), TransitionAction::Release(to)]);
             return Ok(());
         }
 
@@ -249,12 +253,12 @@ impl PromotionCandidate {
                 ..TransitionOverrides::default()
             },
             hold: self.hold.clone(),
+            primary_damage: damage_of_primary(&self.cluster, None)
+                .filter(|_| !topology.is_replica(to.other())),
             can_rewind: self.can_rewind(),
             cluster: self.receipt.contents.id,
-            ..CommandEvidence::default()
         };
-        // The audit log must keep what happened afterwards.
-        let at = self.options.at.filter(|_| !pipeline.is_audit());
+        let at = self.named_time();
         let decided = self
             .cluster
             .decide_with(LifecycleCommand::Promote { to, at }, facts)
@@ -270,6 +274,11 @@ impl PromotionCandidate {
             self.receipt.actions = possible.map(TransitionAction::to_string).collect();
         }
         Ok(())
+    }
+
+    /// Returns the time that the operator has named. An audit log must keep what happened afterwards.
+    fn named_time(&self) -> Option<Timestamp> {
+        self.options.at.filter(|_| !self.slices[0].is_audit())
     }
 
     /// Returns the role of this side on the current timeline.
@@ -323,25 +332,23 @@ impl PromotionCandidate {
             .flat_map(|one| source_readers::folders(config, one))
             .try_for_each(|local| pipeline_ownership::may_acquire(&local))?;
 
-        self.hold = held_changes::dated_hold(config, slices).await?;
-        // An interrupted rewind has had its consent.
-        self.options.source_lost |= self
-            .hold
-            .as_ref()
-            .is_some_and(|hold| hold.damage == DetectedDamage::Rewind);
-        self.decide().await?;
+        let held = Box::pin(self.choose_state(config)).await?;
 
         // Until the operator gives up the source, the moment before the damage is only proposed.
         let source_lost = self.options.is_source_lost();
         let at = self.recovery_point().filter(|_| source_lost);
+        let depth = if self.options.planned {
+            SourceProbeDepth::Servers
+        } else {
+            SourceProbeDepth::Writes
+        };
+        let probed = source_probe::probe(config, slices, source_lost, depth);
         let observed = async {
             let (earlier, obstacle) = match at {
-                Some(at) => {
-                    match held_changes::earlier_state(config, slices, at, &self.options).await? {
-                        Ok(earlier) => (Some(earlier), None),
-                        Err(obstacle) => (None, Some(obstacle)),
-                    }
-                }
+                Some(at) => match self.prepare_rewind(config, at).await? {
+                    Ok(earlier) => (Some(earlier), None),
+                    Err(obstacle) => (None, Some(obstacle)),
+                },
                 None => (None, None),
             };
             Result::Ok((
@@ -350,12 +357,6 @@ impl PromotionCandidate {
                 obstacle,
             ))
         };
-        let depth = if self.options.planned {
-            SourceProbeDepth::Servers
-        } else {
-            SourceProbeDepth::Writes
-        };
-        let probed = source_probe::probe(config, slices, source_lost, depth);
         let (observed, probed) = tokio::join!(Box::pin(observed), Box::pin(probed));
         let ((mut receipt, observed), earlier, obstacle) = observed?;
         let probed = probed?;
@@ -410,13 +411,17 @@ impl PromotionCandidate {
         self.is_current = observed.iter().all(|one| one.view.consistent);
         self.has_topic = probed.has_topic;
         self.earlier = earlier;
-        let record = observed[0].seen.record.as_ref();
-        self.consent = record.and_then(|record| session_plan::last_consent(&record.frontier()));
-        let applied = complete_until(&observed).await?;
+        let records = Vec::from_iter(
+            observed
+                .iter()
+                .map(|one| (&one.route, one.seen.record.as_ref())),
+        );
+        let applied = complete_until(&records).await?;
         self.applied = applied.0.and_then(commit_time);
-        self.review_hold(config, obstacle).await?;
-        self.judge_unapplied().await?;
-        Box::pin(self.judge_backed_up(config)).await?;
+        self.learn_replica(records[0].1);
+        if let Some((route, hold)) = held {
+            Box::pin(self.review_hold(config, &route, hold, obstacle)).await?;
+        }
         replica_objections::check_contents(&route, self.options.choices, &mut self.receipt);
 
         let (complete, is_estimate) = match &self.earlier {
@@ -496,39 +501,6 @@ impl PromotionCandidate {
         )
     }
 
-    /// Finishes the last steps of a promotion that may have crashed after it had recorded its timeline.
-    async fn finish_earlier(&mut self, config: &Config) -> Result<()> {
-        let warnings = self
-            .cluster
-            .record(&self.actions, &Default::default())
-            .await?;
-        self.receipt.warnings.extend(warnings);
-        self.cluster.try_to_remember();
-
-        for pipeline in &self.slices {
-            let route = OpenPipeline::open(config, pipeline)?;
-            let finished = async {
-                if progress_probe::inspect(&route).await?.is_none() {
-                    return Ok(None);
-                }
-                let warning = drop_slot(config, &route, !self.receipt.source_used).await;
-                release(
-                    &route.sink,
-                    &route.id,
-                    &pipeline_ownership::identify(&route.local)?,
-                    None,
-                )
-                .await
-                .map(|()| warning)
-            };
-            match finished.await {
-                Err(error) if self.is_follower() => self.receipt.warn(error.to_string()),
-                warning => self.receipt.warnings.extend(warning?),
-            }
-        }
-        Ok(())
-    }
-
     /// Fails if the source can no longer be trusted, and sets `was_quiet`.
     async fn check_source_again(&mut self, config: &Config, is_planned: bool) -> Result<()> {
         let mut trusted = Vec::new();
@@ -588,7 +560,7 @@ pub(crate) async fn examine(
     for one in &observed {
         one.judge(config, false, None, &mut receipt).await?;
     }
-    if let Some((_, hold)) = held_changes::first_hold(config, slices).await?
+    if let Some((_, hold)) = read_hold(config, slices).await?
         && hold.accepted.is_none()
     {
         let why = format!("the brake holds all changes, because {}", hold.cause());
@@ -951,21 +923,21 @@ async fn contents(route: &OpenPipeline) -> Result<ClusterSummary> {
 
 /// Returns the time up to which the replica has every change of a lost source, if it is known, and whether that is an
 /// estimate. It is exact if this machine has run all partitions. If it has run none, the newest heartbeat in the
-/// replica gives the time.
-async fn complete_until(observed: &[ObservedPipeline]) -> Result<(Option<UnixMicros>, bool)> {
-    let known = observed
-        .iter()
-        .filter_map(|ObservedPipeline { route, seen, .. }| {
-            let is_ours = pipeline_ownership::peek(&route.local).as_ref()
-                == Some(&seen.record.as_ref()?.owner);
-            route.local.complete().filter(|_| is_ours)
-        });
+/// replica gives the time. `pipelines` has each partition with its record.
+async fn complete_until(
+    pipelines: &[(&OpenPipeline, Option<&PipelineRecord>)],
+) -> Result<(Option<UnixMicros>, bool)> {
+    let known = pipelines.iter().filter_map(|(route, record)| {
+        let is_ours = pipeline_ownership::peek(&route.local).as_ref() == Some(&(*record)?.owner);
+        route.local.complete().filter(|_| is_ours)
+    });
     let known: Vec<_> = known.collect();
+
     let at = match known.iter().min() {
         Some(at) => Some(*at),
-        None => observed[0].route.last_heartbeat().await?,
+        None => pipelines[0].0.last_heartbeat().await?,
     };
-    Ok((at, known.len() < observed.len()))
+    Ok((at, known.len() < pipelines.len()))
 }
 
 /// Promotes `replicas`, which [`PromotionCandidate::admit`] has let pass. Calls `done` with each receipt.
@@ -985,11 +957,16 @@ pub(crate) async fn promote(
         .iter_mut()
         .partition(|replica| replica.receipt.promoted);
     for replica in &mut open {
-        replica.options.accept_held |=
-            confirmed.accept_held && replica.receipt.recovery_point.is_none();
+        if confirmed.accept_held
+            && !replica.options.accept_held
+            && replica.receipt.recovery_point.is_none()
+        {
+            replica.options.accept_held = true;
+            replica.decide().await?;
+        }
     }
     for replica in earlier {
-        Box::pin(replica.finish_earlier(config)).await?;
+        Box::pin(mark_primary::finish_earlier(config, replica)).await?;
         done(&replica.receipt)?;
     }
     if open.is_empty() {
@@ -1066,9 +1043,16 @@ async fn bring_up_to_date(
     let mut trips = config.pipelines.len();
     loop {
         for replica in &mut *replicas {
-            replica.carry_out(config).await?;
+            Box::pin(plan_steps::prepare(config, replica)).await?;
         }
-        let error = match Box::pin(catch_up(config, replicas, confirmed, stop_servers)).await {
+        let error = match Box::pin(plan_steps::catch_up_all(
+            config,
+            replicas,
+            confirmed,
+            stop_servers,
+        ))
+        .await
+        {
             Err(error) if trips > 0 => error,
             Err(error) => return Err(error),
             Ok(has_run) => {
@@ -1080,7 +1064,8 @@ async fn bring_up_to_date(
                         local.complete().and_then(commit_time)
                     };
                     Box::pin(replica.refuse_outdated(config, confirmed)).await?;
-                    Box::pin(replica.judge_applied(config)).await?;
+                    replica.gatherer.learn_catch_up(replica.applied);
+                    Box::pin(replica.confirm_choice()).await?;
                 }
                 return Ok(has_run || has_changed);
             }

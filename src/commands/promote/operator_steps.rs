@@ -6,7 +6,6 @@ use driftless_core::model::TopicPartition;
 use driftless_objects::object_layout::ObjectLayout;
 use driftless_teleport::cert_authority::CertAuthority;
 use driftless_teleport::change_freeze::{TeleportWriterRole, shell_word, unlock};
-use driftless_teleport::cluster_summary::ClusterSummary;
 use driftless_teleport::filter::item_classes::ItemClass;
 use driftless_teleport::init::DEFAULT_DATA_DIR;
 use serde::Serialize;
@@ -14,6 +13,7 @@ use serde_json::Value;
 
 use crate::commands::promote::PromotionReceipt;
 use crate::config::Config;
+use crate::recovery::restore::{RestoredBackendRole, RestoredCluster};
 
 /// One thing that the operator must do.
 #[derive(Clone, Debug, Serialize)]
@@ -113,31 +113,19 @@ fn bots() -> OperatorStep {
     )
 }
 
-/// What a restored backend is to its cluster.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum RestoredBackendRole {
-    /// One of two sites.
-    Primary,
-    /// The only site.
-    Alone,
-    /// No site that a record knows.
-    Copy,
-}
-
-/// Returns the steps after a restore of `contents`. `server` has the restored `teleport.yaml`, and its `data_dir`.
-pub(crate) fn after_restore(
-    contents: &ClusterSummary,
-    role: RestoredBackendRole,
-    server: Option<(&Path, &Path)>,
-) -> Vec<OperatorStep> {
-    let remove_proc = remove_proc_in(server.and_then(|(_, data_dir)| data_dir.to_str()));
+/// Returns the steps after a restore of `cluster`.
+pub(crate) fn after_restore(cluster: &RestoredCluster) -> Vec<OperatorStep> {
+    let RestoredCluster {
+        contents, places, ..
+    } = cluster;
+    let remove_proc = remove_proc_in(places.data_dir.as_deref().and_then(Path::to_str));
     let mut all = vec![step(
         "If an auth server was started on the wiped or replaced backend, remove `proc` in its `data_dir`:",
         [remove_proc.clone()],
     )];
 
-    all.push(match server {
-        Some((file, _)) => step(
+    all.push(match &places.teleport_config {
+        Some(file) => step(
             "Start one auth server with the restored configuration, and then the proxies:",
             [format!(
                 "teleport start -c {}",
@@ -151,28 +139,52 @@ pub(crate) fn after_restore(
     });
     let host = contents.own().find(|one| one.kind == "host");
     all.extend(host.and_then(|host| rotation(host, Some(remove_proc))));
-    all.push(step(DNS, []));
-    all.push(step(
-        "A node is unknown until its agent announces it again, within ten minutes. Restart those \
-     that you need sooner.",
-        [],
-    ));
-    all.push(bots());
 
-    let (what, command) = match role {
-        RestoredBackendRole::Primary => (
-            "Nothing replicates the cluster now. Make the other side its replica:",
-            "failback",
-        ),
-        RestoredBackendRole::Alone => ("Back it up again:", "run"),
-        RestoredBackendRole::Copy => (
-            "This is a copy, so a later restore will ignore its backups. If it is production now, \
-             give driftless a configuration with these addresses and the same `backup`, and then say so:",
-            "backup --production",
-        ),
-    };
-    all.push(step(what, [format!("driftless {command}")]));
+    if !cluster.keeps_address {
+        all.push(step(DNS, []));
+    }
+    if !cluster.has_heartbeats {
+        all.push(step(
+            "A node is unknown until its agent announces it again, which takes up to ten minutes.",
+            [],
+        ));
+    }
+    if cluster.has_bots {
+        all.push(bots());
+    }
+    all.extend(protect_again(cluster));
     all
+}
+
+/// Returns the steps after which driftless protects a restored `cluster`.
+fn protect_again(cluster: &RestoredCluster) -> Vec<OperatorStep> {
+    let file = cluster.places.driftless_config.as_ref();
+    let option = file.map(|file| format!(" -c {}", shell_word(&file.display().to_string())));
+    let command = |verb: &str| format!("driftless {verb}{}", option.as_deref().unwrap_or_default());
+    let start = if cluster.is_service_ready {
+        "systemctl daemon-reload && systemctl enable --now driftless".to_owned()
+    } else {
+        command("run")
+    };
+
+    match cluster.role {
+        RestoredBackendRole::Primary => {
+            let mut all = Vec::from_iter(file.map(|_| step("Back it up again:", [start])));
+            let what = "Nothing replicates the cluster now. Make the other side its replica:";
+            all.push(step(what, [command("failback")]));
+            all
+        }
+        RestoredBackendRole::Alone => vec![step("Back it up again:", [start])],
+        RestoredBackendRole::Copy if file.is_some() => vec![step(
+            "This is a copy, so a later restore will ignore its backups. If it is production now, say so, and back it up:",
+            [command("backup --production"), start],
+        )],
+        RestoredBackendRole::Copy => vec![step(
+            "This is a copy, so a later restore will ignore its backups. If it is production now, give driftless a \
+             configuration with these addresses and the same `backup`, and then say so:",
+            [command("backup --production")],
+        )],
+    }
 }
 
 fn start(config: &Config, receipt: &PromotionReceipt) -> Vec<OperatorStep> {

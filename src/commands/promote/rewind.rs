@@ -1,27 +1,23 @@
-//! `promote --at`: sets a replica back to an earlier state from the journal.
+//! `promote --at`: sets a replica back to an earlier state from the journal or the backup.
 //!
 //! The preview restores that state into a scratch backend, and adds the newer locks. So every frame has been read, and
 //! the result checked, before the replica changes. The promotion then copies the differences, as `clone` does.
 
 use std::sync::Arc;
 
-use driftless_backup::RestoreWindow;
 use driftless_core::error::{CommandObjection, Error, Result};
 use driftless_core::model::{BrakeHold, DataLayout, DetectedDamage};
 use driftless_core::telemetry::wait_registry::waiting;
 use driftless_engine::session_plan;
-use driftless_teleport::rewind_review::RewindConsequences;
+use driftless_lifecycle::recovery_point::{Chosen, RecoveryCopy};
+use driftless_teleport::rewind_review::{RewindChoices, RewindConsequences};
 use jiff::Timestamp;
 use tokio_util::sync::CancellationToken;
 use tracing::instrument::WithSubscriber as _;
 use tracing::subscriber::NoSubscriber;
 
 use crate::backup::{ReplacedRows, save_replaced_rows};
-use crate::commands::promote::FailoverOptions;
-use crate::commands::rewind_review::{
-    JournalWithEncoding, RewindReviewer, add_kept, scratch_route,
-};
-use crate::config::{BackupConfig, Config, PipelineConfig};
+use crate::config::{Config, PipelineConfig};
 use crate::pipeline::command_lock::own;
 use crate::pipeline::live_status::LiveStatus;
 use crate::pipeline::open_pipeline::OpenPipeline;
@@ -30,10 +26,12 @@ use crate::pipeline::replaced_keys;
 use crate::pipeline::scratch_folder::ScratchFolder;
 use crate::pipeline::source_readers::ReadOnlyJournal;
 use crate::pipeline::{brake_hold, clone_once, pipeline_builder, progress_probe};
-use crate::pitr::backup_history;
 use crate::pitr::journal_inspection::HistoryBound;
 use crate::pitr::restore::{RestoreWriteOptions, restore};
-use crate::pitr::time_resolver::{BackupHistory, RecoveryTimeOrigin, offer_backup, own_journal};
+use crate::recovery::gather::RecoveryGatherer;
+use crate::recovery::rewind_review::{
+    JournalWithEncoding, LastGoodState, RewindReviewer, add_kept, scratch_route,
+};
 use crate::state_dir::StateDir;
 
 /// Whether the replica of `pipeline` can be set to another state.
@@ -59,58 +57,29 @@ pub(super) struct PreparedRewindState {
 }
 
 impl PreparedRewindState {
-    /// Restores the state that the source of `route` had at the time `at`: with an identity from its backup, and
-    /// from its journal if that cannot help. Changes neither side.
+    /// Restores the `chosen` state for the replica of `route`. Changes neither side.
     pub(super) async fn restore(
         config: &Config,
         route: &OpenPipeline,
-        at: Timestamp,
-        options: &FailoverOptions,
+        gatherer: &mut RecoveryGatherer,
+        chosen: &Chosen,
+        choices: RewindChoices,
     ) -> Result<Self> {
-        let identity = options.identity.as_ref();
-        if !is_possible(&route.pipeline) {
-            return Err(Error::config(
-                "that works only for a cluster's state, without a topic; use `restore --at` with an empty destination",
-            ));
-        }
+        let state = gatherer.state_of(chosen)?;
+        let at = chosen
+            .at
+            .ok_or_else(|| Error::bug("a rewind has no time"))?;
+        let history = JournalWithEncoding::from(&state);
+        let log = state.log;
+
         let busy = || Error::transient("another `promote --at` of this pipeline is running");
         let folder = ScratchFolder::after_cleanup(&route.local, "rewind")
             .await?
             .ok_or_else(busy)?;
-        let mut fill = PipelineConfig {
+        let fill = PipelineConfig {
+            src: state.reader.src,
             dst: folder.backend()?,
             ..route.pipeline.clone()
-        };
-        let reader = route.pipeline.to_any();
-        let origin = options.at.map_or(RecoveryTimeOrigin::BeforeDamage, |_| {
-            RecoveryTimeOrigin::Named
-        });
-        let mut newest = None;
-        let log = match fill.backup.clone().zip(identity.cloned()) {
-            None => Box::pin(own_journal(config, &reader, at, origin)).await?,
-            Some((backup, keys)) => {
-                let downloading = async {
-                    let history =
-                        BackupHistory::open(config, BackupConfig { keys, ..backup }, None).await?;
-                    let download = history.download(RestoreWindow::at(at), origin).await?;
-                    newest = Some(
-                        history
-                            .end()
-                            .await
-                            .and_then(JournalWithEncoding::of_download),
-                    );
-                    Ok::<_, Error>(download)
-                };
-                match Box::pin(downloading).await {
-                    Ok(download) => {
-                        fill.src = backup_history::source(&download.last.origin, Some(&fill.src))?;
-                        download.into()
-                    }
-                    Err(error) => Box::pin(own_journal(config, &reader, at, origin))
-                        .await
-                        .map_err(|_| error)?,
-                }
-            }
         };
         let bound = HistoryBound::Time(at.as_microsecond());
         let status = LiveStatus::new(&fill.name);
@@ -128,11 +97,7 @@ impl PreparedRewindState {
             "the journal to restore that state",
             restoring.with_subscriber(NoSubscriber::default()),
         )
-        .await
-        .map_err(|error| match identity {
-            None => offer_backup(error, &fill.to_any()),
-            Some(_) => error,
-        })?
+        .await?
         .ok_or_else(Error::stopped)?;
         let record = progress_probe::inspect(route).await?;
         // The claim would refuse it too, but only after the replica was marked as half written.
@@ -149,11 +114,21 @@ impl PreparedRewindState {
         let keeps_foreign = record.as_ref().is_some_and(|one| one.foreign)
             && !(fill.prune || config.permissions.prune);
         let scratch = scratch_route(config, &fill)?;
-        let history = JournalWithEncoding {
-            log: log.clone(),
-            source: Arc::clone(&fill.src),
+        let last_good = if chosen
+            .left_out
+            .as_ref()
+            .is_some_and(|hold| hold.before == Some(at))
+        {
+            LastGoodState::Reviewed(Some(at))
+        } else {
+            Box::pin(gatherer.find_last_good_state(Some(at))).await
         };
-        let reviewer = RewindReviewer::new(&fill)
+        let mut newest = None;
+        if chosen.from == RecoveryCopy::Backup {
+            newest = Some(Box::pin(gatherer.open_end_of(chosen.from)).await);
+        }
+
+        let reviewer = RewindReviewer::new(&fill, last_good)
             .finding_unrecorded()
             .with_site(&scratch, route, keeps_foreign)
             .await?;
@@ -161,7 +136,7 @@ impl PreparedRewindState {
             .with_later(history, at.as_microsecond(), newest)
             .await?;
         let mut unrecorded = reviewer.unrecorded.take().unwrap_or_default();
-        let (review, warning) = reviewer.decide(options.choices);
+        let (review, warning) = reviewer.decide(choices).await?;
         unrecorded.spare(&review.kept);
         add_kept(&scratch, &review).await?;
         Ok(Self {

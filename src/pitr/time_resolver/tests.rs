@@ -73,7 +73,7 @@ impl History {
 
     /// Returns why the journal does not prove the time `at`, or nothing.
     async fn refusal(&self, at: UnixMicros, origin: RecoveryTimeOrigin) -> String {
-        let proof = prove_in_journal(&self.config, &self.reader, &self.log, timestamp(at), origin);
+        let proof = require_proof(&self.config, &self.reader, &self.log, timestamp(at), origin);
         proof
             .await
             .err()

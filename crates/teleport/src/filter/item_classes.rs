@@ -178,6 +178,25 @@ pub fn is_presence(key: &[u8]) -> bool {
     of(key).is_some_and(|known| known.class == ItemClass::Presence)
 }
 
+/// Returns whether an agent announces a resource under a key, so that users cannot reach it without that item. Auth
+/// servers and proxies are no agents: they announce themselves as soon as they start.
+pub fn is_agent(key: &[u8]) -> bool {
+    const PREFIXES: [&[u8]; 11] = [
+        b"/appServers/",
+        b"/apps/servers/",
+        b"/databaseServers/",
+        b"/databaseService/",
+        b"/kubeServers/",
+        b"/kubeServices/",
+        b"/nodes/",
+        b"/scoped/appServers/",
+        b"/scoped/kubeServers/",
+        b"/scoped/nodes/",
+        b"/windowsDesktopServices/",
+    ];
+    PREFIXES.iter().any(|prefix| key.starts_with(prefix))
+}
+
 /// Returns whether a key belongs to a certificate authority. A destination that has such a key already holds a cluster.
 pub fn is_authority(key: &[u8]) -> bool {
     of(key).is_some_and(|known| known.class == ItemClass::Authorities)

@@ -62,7 +62,7 @@ pub(super) fn candidates(config: &Value) -> BTreeSet<PathBuf> {
 
 /// Returns the absolute paths that a setting may name, as in `app:/etc/token` or `?sslrootcert=/etc/ca.pem`.
 pub(super) fn paths_in(setting: &str) -> impl Iterator<Item = &str> {
-    let parts = setting.split([':', '=', '&', '#', ' ', '\'']);
+    let parts = setting.split([':', '=', '&', '#', ' ', '\'', '}']);
     std::iter::once(setting)
         .chain(parts)
         .filter(|part| decode(part).starts_with('/') && !part.starts_with("//"))

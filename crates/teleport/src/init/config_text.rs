@@ -263,6 +263,20 @@ fn destination(store: &StoreDescription, dataset: DatasetKind) -> YamlNode {
     }
 }
 
+/// Returns the `src` of a pipeline that backs up this `part` of a cluster from `store`.
+pub(super) fn source_keys(store: &StoreDescription, part: ClusterDataKind) -> serde_json::Value {
+    let mut side = OrderedYamlMap::default();
+    match part {
+        ClusterDataKind::State => {}
+        ClusterDataKind::Audit => side = side.set_text("layout", "audit"),
+        ClusterDataKind::Recordings => side = side.set_text("layout", "recordings"),
+    }
+    let all = keys(store, &[]);
+    all.iter()
+        .fold(side, |side, (key, value)| side.set(key, literal(value)))
+        .json()
+}
+
 /// Returns the keys of a side that holds `dataset` in `store`.
 pub(super) fn side_keys(store: &StoreDescription, dataset: DatasetKind) -> OrderedYamlMap {
     let layout = match dataset {

@@ -14,6 +14,7 @@ mod helm_values;
 pub(crate) mod ordered_yaml_map;
 mod other_region;
 mod restored_config;
+mod restored_own_config;
 mod standby_config;
 pub(crate) mod store_description;
 pub(crate) mod store_uri;
@@ -31,7 +32,11 @@ use driftless_core::yaml::variable_expansion::read_text;
 pub use self::backup_files::InitBackupOptions;
 pub use self::config_additions::{ExtendedConfig, add_to};
 pub use self::config_text::{default_log_of, side_of};
-pub use self::restored_config::{BackedUpTeleportConfig, RestoredStores, below};
+pub use self::restored_config::{
+    BackedUpTeleportConfig, MovedFiles, RestoredLocation, RestoredMember, RestoredMemberKind,
+    RestoredStores, below,
+};
+pub use self::restored_own_config::BackedUpOwnConfig;
 pub use self::store_description::{ACTIVE_ACTIVE, NEW_TABLE};
 pub use self::uri_endpoint::UriEndpoint;
 

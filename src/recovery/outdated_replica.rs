@@ -4,14 +4,12 @@
 use driftless_backup::{BackupEntryManifest, LastDurableChange};
 use driftless_core::error::{CommandObjection, Result};
 use driftless_core::model::{Checkpoint, PipelineRecord, UnixMicros, commit_time};
-use driftless_engine::write_admission::{Overrides, WriteRefusal, admit};
 use driftless_journal::JournalReader;
 use driftless_journal::relay::blocking;
 use driftless_lifecycle::AdvisedCommand;
 use driftless_teleport::live_cluster_guard::HEARTBEAT_TTL;
 use jiff::Timestamp;
 
-use super::PromotionCandidate;
 use crate::config::Config;
 use crate::pipeline::open_pipeline::OpenPipeline;
 use crate::pipeline::pipeline_status::was_consistent;
@@ -19,97 +17,30 @@ use crate::pipeline::progress_probe;
 use crate::pipeline::source_readers::{self, ReadOnlyJournal};
 use crate::pitr::time_resolver::point_at;
 use crate::registry::is_ahead_of_other_reader;
+use crate::sites::observe::ClusterView;
 
 /// Whether the replica has got what this machine's journal can give it.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum JournalCatchUpState {
+pub(crate) enum JournalCatchUpState {
     Pending,
     Done,
 }
 
-impl PromotionCandidate {
-    /// Objects to a replica that has got its last changes, and still lacks some that a history has.
-    pub(super) async fn refuse_outdated(
-        &mut self,
-        config: &Config,
-        confirmed: Overrides,
-    ) -> Result<()> {
-        let Some(why) = self.why_outdated(config, JournalCatchUpState::Done).await? else {
-            return Ok(());
-        };
-        self.receipt.set_complete(None, false);
-        self.admit_risk(why, confirmed)
-    }
+/// Compares a replica with the other copies of its cluster.
+pub(crate) struct ReplicaAgeCheck<'a> {
+    pub cluster: &'a ClusterView,
+}
 
-    /// The same for a dry run.
-    pub(super) async fn foresee_outdated(
+impl ReplicaAgeCheck<'_> {
+    /// Returns the objection to the replica of `route`, if the journal or the backup has good changes that it lacks.
+    pub(crate) async fn find_newer_copy(
         &self,
         config: &Config,
-        confirmed: Overrides,
-    ) -> Result<()> {
-        let why = self
-            .why_outdated(config, JournalCatchUpState::Pending)
-            .await?;
-        why.map_or(Ok(()), |why| self.admit_risk(why, confirmed))
-    }
-
-    /// Whether it is promoted with what it has, and what this machine's journal adds.
-    fn is_taken_as_it_is(&self) -> bool {
-        let receipt = &self.receipt;
-        !receipt.promoted && !receipt.source_used && receipt.catches_up() && self.can_rewind()
-    }
-
-    /// Whether only a backup that was too slow can tell if the replica is outdated. The machine that has last run the
-    /// pipeline has its journal for that.
-    pub(crate) fn awaits_backup(&self) -> bool {
-        let has_run_here = self.applied.is_some() && !self.receipt.data_at_risk_estimated;
-        self.is_taken_as_it_is() && self.cluster.is_backup_late() && !has_run_here
-    }
-
-    /// Says what a promotion without the source cannot learn from the backup, or gives up of it.
-    pub(crate) fn warn_of_backup(&mut self) {
-        let pipeline = &self.slices[0];
-        let Some(backup) = pipeline
-            .backup
-            .as_ref()
-            .filter(|_| self.is_taken_as_it_is())
-        else {
-            return;
-        };
-
-        if !self.cluster.has_read_backup() {
-            self.receipt.warn(format!(
-                "{} is empty or cannot be read, so it is unknown whether the backup is newer than the replica",
-                backup.location
-            ));
-        } else if !self.cluster.topology.is_replica(pipeline.destination())
-            && let Some(until) = self
-                .cluster
-                .current_backup()
-                .and_then(|entry| entry.complete)
-        {
-            self.receipt.warn(format!(
-                "this abandons the primary's changes up to {until:.0}, which the backup has; a restore into this side would keep them"
-            ));
-        }
-    }
-
-    fn admit_risk(&self, why: CommandObjection, confirmed: Overrides) -> Result<()> {
-        let attempt = format!("promote {}", self.receipt.pipeline);
-        admit(&attempt, [WriteRefusal::Risky(why)], confirmed)
-    }
-
-    async fn why_outdated(
-        &self,
-        config: &Config,
+        route: &OpenPipeline,
         catch_up: JournalCatchUpState,
     ) -> Result<Option<CommandObjection>> {
-        if self.receipt.source_used || !self.can_rewind() || !self.catches_up() {
-            return Ok(None);
-        }
-        let route = OpenPipeline::open(config, &self.slices[0])?;
-        let Some(record) = progress_probe::inspect(&route).await? else {
-            return self.older_than_backup(&route, None).await;
+        let Some(record) = progress_probe::inspect(route).await? else {
+            return self.older_than_backup(route, None).await;
         };
 
         let frontier = record.frontier();
@@ -135,9 +66,9 @@ impl PromotionCandidate {
             return Ok(lost);
         }
 
-        let mut why = self.behind_backup(&route, &reached).await?;
+        let mut why = self.behind_backup(route, &reached).await?;
         if why.is_none() && !will_advance {
-            why = self.older_than_backup(&route, Some(&record)).await?;
+            why = self.older_than_backup(route, Some(&record)).await?;
         }
         Ok(why.or(lost))
     }

@@ -7,7 +7,6 @@ use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use driftless_backup::DownloadedJournal;
 use driftless_core::convert::ItemCodec;
 use driftless_core::endpoint::EndpointSettings;
 use driftless_core::error::{CommandObjection, Error, Result};
@@ -24,6 +23,7 @@ use driftless_teleport::cluster_summary::{ClusterSummary, read_authorities};
 use driftless_teleport::filter;
 use driftless_teleport::filter::filter_rules::FilterRules;
 use driftless_teleport::rewind_review::{RewindChoices, RewindComparison, RewindReview};
+use jiff::Timestamp;
 use tracing::subscriber::{NoSubscriber, with_default};
 
 use crate::config::{Config, PipelineConfig};
@@ -32,7 +32,6 @@ use crate::pipeline::open_pipeline::OpenPipeline;
 use crate::pipeline::progress_probe::answer_within;
 use crate::pipeline::replaced_items::ReplicaOnlyItemFinder;
 use crate::pipeline::source_readers::ReadOnlyJournal;
-use crate::pitr::backup_history;
 use crate::pitr::history::show::each_item;
 use crate::pitr::journal_inspection::HistoryBound;
 use crate::registry::codec;
@@ -44,13 +43,16 @@ pub(crate) struct JournalWithEncoding {
     pub source: Arc<dyn EndpointSettings>,
 }
 
-impl JournalWithEncoding {
-    pub(crate) fn of_download(download: Arc<DownloadedJournal>) -> Result<Self> {
-        Ok(Self {
-            source: backup_history::source(&download.last.origin, None)?,
-            log: download.into(),
-        })
-    }
+/// The last state of a cluster before any disaster. What an earlier state has, and this one lacks, was removed on purpose.
+pub(crate) enum LastGoodState {
+    /// The cluster has had no disaster.
+    End,
+    /// It is the state under review, which has this time.
+    Reviewed(Option<Timestamp>),
+    /// It is a later state of this history.
+    Later(Box<JournalWithEncoding>, HistoryBound),
+    /// Nothing shows which later changes are good.
+    Unknown,
 }
 
 /// What is known of a state, beside the earlier one of a review.
@@ -67,6 +69,7 @@ pub(crate) struct RewindReviewer {
     pipeline: String,
     rules: FilterRules,
     rewind: RewindComparison,
+    last_good: LastGoodState,
     /// The items of a shared destination that are neither in the earlier state nor among the later changes.
     foreign: BTreeMap<Vec<u8>, BackendItem>,
     /// The items of the site that going back would remove, and that no history has; `None` unless asked for.
@@ -79,11 +82,20 @@ pub(crate) struct RewindReviewer {
 
 impl RewindReviewer {
     /// Begins a review for the destination of `pipeline`.
-    pub(crate) fn new(pipeline: &PipelineConfig) -> Self {
+    pub(crate) fn new(pipeline: &PipelineConfig, last_good: LastGoodState) -> Self {
+        let good_until = match &last_good {
+            LastGoodState::End => UnixMicros::MAX,
+            LastGoodState::Later(_, HistoryBound::Time(time)) => *time,
+            LastGoodState::Reviewed(Some(time)) => time.as_microsecond(),
+            LastGoodState::Reviewed(None) | LastGoodState::Later(..) | LastGoodState::Unknown => {
+                UnixMicros::MIN
+            }
+        };
         Self {
+            last_good,
             pipeline: pipeline.name.clone(),
             rules: pipeline.rules.clone(),
-            rewind: RewindComparison::default(),
+            rewind: RewindComparison::new(good_until),
             foreign: BTreeMap::new(),
             unrecorded: None,
             unread: None,
@@ -119,6 +131,7 @@ impl RewindReviewer {
 
         let now = wall_clock();
         let [_, of_site] = site.codecs()?;
+        self.rewind.begin_later_state();
         each_row(&*site.sink.store, |row| {
             self.rewind.later(row, &**of_site, now);
             if let Some(unrecorded) = &mut self.unrecorded {
@@ -282,6 +295,37 @@ impl RewindReviewer {
         self
     }
 
+    async fn with_last_good(
+        mut self,
+        JournalWithEncoding { log, source }: JournalWithEncoding,
+        at: HistoryBound,
+    ) -> Result<Self> {
+        let filter = self.filter_for(&*source)?;
+        quietly(move || {
+            let mut has_begun = false;
+            let read = each_item(
+                &log,
+                &*source,
+                Some(&at),
+                RewindComparison::concerns,
+                |captured| {
+                    if !std::mem::replace(&mut has_begun, true) {
+                        self.rewind.begin_last_good_state();
+                    }
+                    self.note_filtered(captured, &*filter, |reviewer, row| {
+                        reviewer.rewind.note_good_key(row.key)
+                    });
+                },
+            );
+            // The review then compares with the newest state, and lists more than it needs to.
+            if let Err(error) = read {
+                tracing::debug!(%error, "cannot read the last good state");
+            }
+            Ok(self)
+        })
+        .await
+    }
+
     fn note_state(&mut self, row: RowChange<'_>, codec: &dyn ItemCodec, age: StateAge) {
         match age {
             StateAge::Later => self.rewind.later(row, codec, wall_clock()),
@@ -319,7 +363,16 @@ impl RewindReviewer {
     }
 
     /// Returns the review, and a warning if it has not seen everything.
-    pub(crate) fn decide(self, choices: RewindChoices) -> (RewindReview, Option<String>) {
+    pub(crate) async fn decide(
+        mut self,
+        choices: RewindChoices,
+    ) -> Result<(RewindReview, Option<String>)> {
+        match std::mem::replace(&mut self.last_good, LastGoodState::Unknown) {
+            LastGoodState::Reviewed(_) => self.rewind.revive_nothing(),
+            LastGoodState::Later(history, at) => self = self.with_last_good(*history, at).await?,
+            LastGoodState::End | LastGoodState::Unknown => {}
+        }
+
         let mut review = self.rewind.decide(choices);
         review.kept = self.foreign.into_iter().chain(review.kept).collect();
 
@@ -332,7 +385,7 @@ impl RewindReviewer {
         };
 
         let warning = unread.map(|why| format!("newer locks may be missing: {why}"));
-        (review, warning)
+        Ok((review, warning))
     }
 }
 
@@ -344,7 +397,7 @@ fn question_of_unread_site(why: &Error) -> CommandObjection {
 }
 
 /// Reads a history without the log lines that are meant for `show`.
-pub(super) async fn quietly<T: Send + 'static>(
+pub(crate) async fn quietly<T: Send + 'static>(
     read: impl FnOnce() -> Result<T> + Send + 'static,
 ) -> Result<T> {
     blocking("read the history", || {

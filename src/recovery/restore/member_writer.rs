@@ -31,9 +31,9 @@ pub(crate) enum MemberRestoreTarget {
     Objects(Box<ObjectSettings>),
 }
 
-/// What a restore has made of a member. Field names are stable: scripts read them.
-#[derive(Serialize)]
-pub(crate) struct MemberRestoreReport {
+/// What a restore has made of the audit events or the recordings of one pipeline. Field names are stable: scripts read them.
+#[derive(Clone, Debug, Serialize)]
+pub struct MemberRestoreReport {
     /// The name of its pipeline.
     pub name: String,
     /// How many events or objects the destination lacked, and has now.
@@ -92,7 +92,11 @@ impl MemberRestoreTarget {
     }
 }
 
-fn open_log(config: &Config, name: &str, dst: &Arc<dyn EndpointSettings>) -> Result<OpenedSink> {
+pub(super) fn open_log(
+    config: &Config,
+    name: &str,
+    dst: &Arc<dyn EndpointSettings>,
+) -> Result<OpenedSink> {
     config.open_sink(&PipelineConfig::new(
         name,
         backup_history::encoding_of(&**dst),
