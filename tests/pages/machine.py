@@ -238,6 +238,11 @@ class Standalone(Machine):
         (log / time.strftime("%F.00:00:00.log", now)).write_text(json.dumps(event) + "\n")
         self.call("chown", "-R", "root:", log.parent)
 
+    def install(self):
+        """A restore gives its files to the owner of `data_dir`, and Teleport runs as root here."""
+        super().install()
+        shutil.chown("/var/lib/teleport", "root", "root")
+
     def wipe(self):
         self.sides[0].sql("""begin immediate;
             insert into events (type, created, kv_key, kv_modified)
