@@ -23,6 +23,20 @@ const TIMING: &str = "takeover=2s,owner_watch=700ms,leave=1s,stop_grace=2s,first
 /// How long the supervisor waits between two starts.
 const RESTART_PAUSE: Duration = Duration::from_secs(2);
 
+/// Runs a command under the host name `$1`. If `$2` is not empty, the command sees that folder in place of the working
+/// directory, except for the backup and its identity.
+const ENTER_HOST: &str = r#"set -e
+hostname "$1"
+if [ -n "$2" ]; then
+    mkdir -p "$2/backup"
+    cp identity "$2"
+    mount --bind backup "$2/backup"
+    mount --rbind "$2" "$PWD"
+    cd "$PWD"
+fi
+shift 2
+exec "$@""#;
+
 /// How long the program waits for a site.
 #[derive(Clone, Copy)]
 pub enum SiteTimeouts {
@@ -110,7 +124,16 @@ impl ChildProcess {
 
 pub struct ChaosMachine {
     name: &'static str,
+    /// The machine's folder, at the path that its programs see.
     folder: PathBuf,
+    /// The folder that its programs see in place of the sequence's root. `None` if they see what the tester sees.
+    own_disk: Option<PathBuf>,
+    /// `None` for the name of the tester's host.
+    pub host: Option<String>,
+    /// By how many days the clock of the next processes is ahead.
+    pub clock_error_days: i64,
+    /// Whether the next processes wait minutes, and not seconds, for a sign of life from another writer of the backup.
+    pub is_patient: bool,
     address: SocketAddr,
     transcript: Transcript,
     daemon: Option<ChildProcess>,
@@ -126,12 +149,29 @@ impl ChaosMachine {
     pub fn new(name: &'static str, root: &Path, transcript: &Transcript) -> Self {
         let folder = root.join(name);
         fs::create_dir(&folder).unwrap();
+        Self::at(name, folder, transcript)
+    }
+
+    /// Returns a machine with this one's host name and paths, whose files are in the folder `disk`.
+    pub fn namesake(&self, name: &'static str, disk: &Path) -> Self {
+        let mut machine = Self::at(name, self.folder.clone(), &self.transcript);
+        machine.own_disk = Some(disk.to_owned());
+        machine.host.clone_from(&self.host);
+        fs::create_dir_all(machine.real_folder()).unwrap();
+        machine
+    }
+
+    fn at(name: &'static str, folder: PathBuf, transcript: &Transcript) -> Self {
         // The port is unused while `run` is down, so the address is one that no other test takes.
         let [.., high, low] = std::process::id().to_be_bytes();
         let address = SocketAddr::from(([127, 254, high, low], port::free()));
         Self {
             name,
             folder,
+            own_disk: None,
+            host: None,
+            clock_error_days: 0,
+            is_patient: false,
             address,
             transcript: transcript.clone(),
             daemon: None,
@@ -141,13 +181,55 @@ impl ChaosMachine {
         }
     }
 
+    /// The machine's folder, at the path that the tester sees.
+    fn real_folder(&self) -> PathBuf {
+        match &self.own_disk {
+            Some(disk) => disk.join(self.folder.file_name().unwrap()),
+            None => self.folder.clone(),
+        }
+    }
+
+    pub fn is_configured(&self) -> bool {
+        self.real_folder().join("clone.yaml").exists()
+    }
+
     pub fn configure(&self, pipelines: &str) {
         let yaml = format!(
             "state_dir: {}/state\nlisten: {}\npipelines:\n{pipelines}",
             self.folder.display(),
             self.address
         );
-        fs::write(self.folder.join("clone.yaml"), yaml).unwrap();
+        fs::write(self.real_folder().join("clone.yaml"), yaml).unwrap();
+    }
+
+    /// Returns a command that starts the program with this machine's host name, disk and clock.
+    fn program(&self) -> Command {
+        const SETPRIV: &str = "/usr/bin/setpriv";
+
+        let mut command = Command::new(SETPRIV);
+        if self.host.is_some() || self.own_disk.is_some() {
+            let real_host = fs::read_to_string("/proc/sys/kernel/hostname").unwrap();
+            command = Command::new("unshare");
+            command
+                .args(["--map-root-user", "--uts", "--mount"])
+                .args(["sh", "-c", ENTER_HOST, "sh"])
+                .arg(self.host.as_deref().unwrap_or(real_host.trim()))
+                .arg(self.own_disk.clone().unwrap_or_default())
+                .arg(SETPRIV);
+        }
+        command.arg("--pdeathsig=KILL");
+
+        if self.clock_error_days != 0 {
+            command.args([
+                "env",
+                "LD_PRELOAD=/usr/$LIB/faketime/libfaketimeMT.so.1",
+                &format!("FAKETIME={:+}d", self.clock_error_days),
+                "FAKETIME_DONT_FAKE_MONOTONIC=1",
+                "NO_FAKE_STAT=1",
+            ]);
+        }
+        command.arg(&OPTIONS.program);
+        command
     }
 
     fn spawn(&self, line: &str, limits: SiteTimeouts, crash: Option<CrashPoint>) -> ChildProcess {
@@ -168,13 +250,13 @@ impl ChaosMachine {
             "login",
             "watch",
         ];
-        let limits = names.map(|name| format!("{name}={limit}")).join(",");
+        let mut limits = names.map(|name| format!("{name}={limit}")).join(",");
+        if self.is_patient {
+            limits += ",backup=1m";
+        }
 
-        let mut command = Command::new("/usr/bin/setpriv");
-        command
-            .args(["--pdeathsig=KILL", &OPTIONS.program])
-            .args(line.split_whitespace())
-            .arg("--json");
+        let mut command = self.program();
+        command.args(line.split_whitespace()).arg("--json");
         command.env(
             "DRIFTLESS_TIMING",
             format!("{},{TIMING},{limits}", timing::variable()),
@@ -192,15 +274,14 @@ impl ChaosMachine {
                 concat!(env!("CARGO_MANIFEST_DIR"), "/tests/chaos/authority.crt"),
             )
             .env_remove("SSL_CERT_DIR");
-        let config = self.folder.join("clone.yaml");
-        if config.exists() {
-            command.env("DRIFTLESS_CONFIG", config);
+        if self.is_configured() {
+            command.env("DRIFTLESS_CONFIG", self.folder.join("clone.yaml"));
         }
         if let Some(CrashPoint::Failpoint(name)) = crash {
             command.env("DRIFTLESS_FAILPOINT", format!("{name}:1"));
         }
 
-        let output = NamedTempFile::new_in(&self.folder).unwrap();
+        let output = NamedTempFile::new_in(self.real_folder()).unwrap();
         let file = || output.as_file().try_clone().unwrap();
         command.stdin(Stdio::null()).stdout(file()).stderr(file());
         let child = command
@@ -287,10 +368,18 @@ impl ChaosMachine {
     /// Kills `run`, and loses `state_dir`.
     pub fn replace(&mut self) {
         self.kill();
-        let state = self.folder.join("state");
+        let state = self.real_folder().join("state");
         if state.exists() {
             fs::remove_dir_all(state).unwrap();
         }
+    }
+
+    /// Kills `run` for good, and moves all files of the machine into the folder `disk`.
+    pub fn move_files(&mut self, disk: &Path) {
+        self.kill();
+        self.restart_at = None;
+        fs::rename(&self.folder, disk.join(self.name)).unwrap();
+        fs::create_dir(&self.folder).unwrap();
     }
 
     /// Notes if `run` has ended by itself.

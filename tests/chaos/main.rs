@@ -1,14 +1,17 @@
 //! `make chaos`: random sequences of disasters and recoveries, with the real program on real servers.
 //!
 //! It is a black box. It uses commands, exit codes, `--json` and `/status.json`, and reads the backends with their own
-//! clients. `steps` has what can happen, `world` and `operator` do it, and `oracles` judges it. This file runs many
-//! sequences, and shrinks those that fail. A seed fixes the steps, but not the timing of the processes.
+//! clients. `steps` has what can happen, `world` and `operator` do it, and `oracles` judges it. `backup_only` and
+//! `namesakes` add clusters without a replica, and machines with equal paths. This file runs many sequences, and shrinks
+//! those that fail. A seed fixes the steps, but not the timing of the processes.
 #![allow(clippy::unwrap_used)] // A panic is reported as a failure of its sequence.
 
 mod advice;
 mod backend;
+mod backup_only;
 mod cluster;
 mod machine;
+mod namesakes;
 mod operator;
 mod oracles;
 mod routine;
@@ -210,6 +213,9 @@ fn run(name: String, sequence: ChaosSequence, wanted: Option<ViolationKind>) -> 
         }
 
         let mut world = ChaosWorld::new(&sequence, root.path(), &transcript);
+        if !sequence.has_replica {
+            world.report.count("sequences with only a backup");
+        }
         if world.play(&sequence.steps, wanted).is_ok() {
             world.report.count("sequences that ended protected");
         }

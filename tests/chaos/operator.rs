@@ -11,7 +11,7 @@ use crate::cluster::{CriticalClass, difference};
 use crate::machine::{ChaosMachine, CommandResult, SiteTimeouts};
 use crate::oracles::{OracleResult, SequenceAborted, ViolationKind, time_of};
 use crate::site::{DST, SITE_NAMES};
-use crate::steps::{DisasterKind, PromoteOption};
+use crate::steps::{DisasterKind, MachineClock, PromoteOption};
 use crate::world::{ChaosWorld, ReplicaCondition};
 
 /// LIMIT: how many commands the operator types in a row, each advised by the one before.
@@ -46,7 +46,7 @@ impl ChaosWorld {
     }
 
     /// Types a command, and then what its refusals advise. Returns the last result.
-    fn pursue(&mut self, goal: OperatorGoal, line: &str) -> CommandResult {
+    pub fn pursue(&mut self, goal: OperatorGoal, line: &str) -> CommandResult {
         let mut typed = vec![line.to_owned()];
         loop {
             let result = self.type_command(typed.last().unwrap());
@@ -83,11 +83,13 @@ impl ChaosWorld {
         self.transcript
             .note(&format!("the cluster runs on {}", SITE_NAMES[site]));
         let is_other_good = if site == self.primary {
-            self.replica != ReplicaCondition::Harmed
+            self.replica.is_intact()
         } else {
             self.damage.is_none()
         };
-        self.replica = if is_other_good {
+        self.replica = if !self.has_replica() {
+            ReplicaCondition::Absent
+        } else if is_other_good {
             ReplicaCondition::Abandoned
         } else {
             ReplicaCondition::Harmed
@@ -108,7 +110,7 @@ impl ChaosWorld {
         }
         self.timeline += 1;
         self.recorded[self.primary] = self.timeline;
-        self.needs_failback = true;
+        self.needs_failback = self.has_replica();
     }
 
     pub fn promote(&mut self, option: PromoteOption) -> OracleResult {
@@ -249,6 +251,10 @@ impl ChaosWorld {
             return;
         };
         if damage.disasters.len() > 1 {
+            // Without a replica, it accepts whatever the backup has got by then, which the tester does not know.
+            if !self.has_replica() {
+                return;
+            }
             // After a crash, the second `resume` could rightly accept the second hold.
             self.next_crash = None;
         }
@@ -257,7 +263,9 @@ impl ChaosWorld {
         }
 
         self.report.count("accepted holds");
-        self.replica = ReplicaCondition::Accepting;
+        if self.has_replica() {
+            self.replica = ReplicaCondition::Accepting;
+        }
         let damage = self.damage.as_mut().unwrap();
         damage.disasters.remove(0);
         self.accepted_losses.push((class, damage.since));
@@ -282,13 +290,21 @@ impl ChaosWorld {
         Ok(())
     }
 
-    pub fn backup(&mut self) {
+    pub fn backup(&mut self, clock: MachineClock) {
         let is_lost = self.history.current().is_empty();
         if is_lost || !self.sites[self.primary].is_reachable() || !self.is_primary_evident() {
             return;
         }
         self.write();
+        let begun = Timestamp::now();
+        self.machine().clock_error_days = clock.error_days();
         let result = self.type_command("backup");
+        self.machine().clock_error_days = 0;
+        assert!(
+            !result.text.contains("LD_PRELOAD"),
+            "libfaketime is missing: run `make servers-long`"
+        );
+
         let is_set_back =
             self.damage.is_some() && self.needs_failback && !self.knows_timeline(self.primary);
         if result.is_success() && is_set_back {
@@ -302,6 +318,12 @@ impl ChaosWorld {
         }
 
         self.report.count("backups");
+        self.note_backed_up(begun);
+        if clock != MachineClock::Right {
+            self.report.count("backups with a wrong clock");
+            return self.judge_newest_state();
+        }
+
         let at = time_of(&result.event("done")["at"]).expect("`backup` names its time");
         match self
             .read_backup(Some(at))
@@ -346,8 +368,9 @@ impl ChaosWorld {
                 .command(&result.line, SiteTimeouts::Long, None);
         }
         // A command that was killed after its work may be refused as needless.
-        let was_done =
-            may_crash && result.code == Some(2) && self.gate(site, self.limits()).is_success();
+        let was_done = may_crash
+            && result.code == Some(2)
+            && (!self.has_replica() || self.gate(site, self.limits()).is_success());
         if !result.is_success() && !was_done {
             return self.abort(ViolationKind::DeadEnd, result.summary());
         }
@@ -403,7 +426,7 @@ impl ChaosWorld {
         }
     }
 
-    fn move_to_restored(&mut self, site: usize, begun: Timestamp) -> OracleResult {
+    pub fn move_to_restored(&mut self, site: usize, begun: Timestamp) -> OracleResult {
         self.report.count("restores");
         let found = self.sites[site].backend.read();
         if !CriticalClass::Identity.is_whole_in(&found) {
@@ -413,7 +436,7 @@ impl ChaosWorld {
             );
         }
         let good_until = self.damage.as_ref().map_or(begun, |damage| damage.since);
-        if let Some(wrong) = self.difference_from_period(&found, Timestamp::MIN, good_until) {
+        if let Some(wrong) = self.difference_from_good_states(&found, good_until) {
             self.flag(ViolationKind::WrongRestore, wrong);
         }
         self.bookmark = None;
@@ -430,6 +453,9 @@ impl ChaosWorld {
             return Ok(());
         }
         self.reconnect();
+        if !self.has_replica() {
+            return self.back_up_reverted_primary();
+        }
         self.replica = ReplicaCondition::Harmed;
         self.machine().start_as("run --replace-copy");
         self.protect()
@@ -438,6 +464,9 @@ impl ChaosWorld {
     /// Leaves a primary that cannot be used: for the other site if that is good, or else for the backup.
     pub fn recover(&mut self) -> OracleResult {
         self.reconnect();
+        if !self.has_replica() {
+            return self.restore_in_place();
+        }
         if self.replica == ReplicaCondition::Harmed {
             let timeline = self.timeline;
             self.restore_as_advised()?;
@@ -477,7 +506,7 @@ impl ChaosWorld {
         Ok(())
     }
 
-    /// Leads from any state to a whole cluster with an equal replica.
+    /// Leads from any state to a whole cluster with an equal replica, or else with an equal backup.
     pub fn protect(&mut self) -> OracleResult {
         self.reconnect();
         if self.damage.is_some() {
@@ -516,6 +545,10 @@ impl ChaosWorld {
 
     /// Follows advice until `run` says that it has caught up, and the tester's clients agree.
     pub fn converge(&mut self) -> OracleResult {
+        if !self.has_replica() {
+            return self.converge_backup();
+        }
+
         let mut typed = BTreeMap::<String, Instant>::new();
         let mut last_answer = String::new();
         let mut lacking = None;

@@ -4,6 +4,7 @@
 //! of progress fires only after the whole patience.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 
 use driftless_testkit::teleport::SqliteDb;
 use driftless_testkit::until::within;
@@ -53,6 +54,10 @@ pub enum ViolationKind {
     HistoryUnused,
     /// The brake has let overwritten users and roles pass.
     GarbageReplicated,
+    /// A machine that is not production has taken the backup, or does not know that it is a branch.
+    BackupTaken,
+    /// The verdict is "protected" for a branch, or for a cluster whose backup shows a disaster.
+    WrongVerdict,
     /// After routine events, `run` has ended, holds, or does not catch up.
     PersonNeeded,
     /// A change has been missing for a minute, and the replica is called up to date.
@@ -71,8 +76,9 @@ impl ViolationKind {
             Self::DisasterReplicated | Self::GarbageReplicated | Self::HistoryUnused => "P13",
             Self::WrongBackup | Self::WrongReceipt | Self::StaleButGreen => "P14",
             Self::InexactTime | Self::ReportedTimeRefused | Self::WrongRestore => "P15",
-            Self::BackupStalled | Self::RunEnded => "P16",
+            Self::BackupStalled | Self::RunEnded | Self::BackupTaken => "P16",
             Self::GateShut | Self::DeadEnd | Self::Panic => "P17",
+            Self::WrongVerdict => "P18",
         }
     }
 }
@@ -113,6 +119,19 @@ pub type OracleResult<T = ()> = Result<T, SequenceAborted>;
 
 pub fn time_of(value: &Value) -> Option<Timestamp> {
     value.as_str()?.parse().ok()
+}
+
+/// An item that production never has.
+const BRANCH_MARK: &str = "/apps/branch";
+
+/// Writes that item into the SQLite backend in `folder`.
+pub fn mark_as_branch(folder: &Path) {
+    let mark = (BRANCH_MARK.to_owned(), Some("{}".to_owned()));
+    ChaosBackend::Sqlite(SqliteDb::at(folder)).write(&vec![mark]);
+}
+
+pub fn is_protected(status: &Value) -> bool {
+    status["verdict"]["level"] == "protected"
 }
 
 /// What a command that goes back in time has written.
@@ -197,6 +216,7 @@ impl ChaosWorld {
     /// Checks what must hold at every moment. Returns the items of the replica.
     pub fn judge_sites(&mut self) -> OracleResult<BackendItems> {
         self.supervise();
+        self.judge_lost_machine();
         let primary = self.sites[self.primary].backend.read();
         if let Some(wrong) = difference(&primary, &[self.history.current()]) {
             return self.abort(
@@ -225,7 +245,7 @@ impl ChaosWorld {
     fn judge_brake(&mut self, replica: &BackendItems) -> OracleResult {
         let mut guarded = self.damage.iter().flat_map(|damage| &damage.guarded);
         match guarded.find(|class| !class.survives_in(replica)) {
-            Some(class) if self.replica != ReplicaCondition::Harmed => self.abort(
+            Some(class) if self.replica.is_intact() => self.abort(
                 ViolationKind::DisasterReplicated,
                 format!("the replica has lost its {class:?}"),
             ),
@@ -259,6 +279,10 @@ impl ChaosWorld {
 
     /// Waits until `run` holds the damage, or refuses the source because of it.
     pub fn await_hold(&mut self) -> OracleResult {
+        if !self.has_replica() {
+            return self.await_damage_in_backup();
+        }
+
         let mut is_held = false;
         let is_noticed = self.wait(|world| {
             world.judge_sites()?;
@@ -355,6 +379,30 @@ impl ChaosWorld {
             !key.starts_with("/locks/") || allowed.iter().any(|state| state.contains_key(key))
         });
         difference(&found, &allowed)
+    }
+
+    /// Describes how `found` differs from all that a plain restore may give, if the primary was good `until` that time.
+    pub fn difference_from_good_states(
+        &self,
+        found: &BackendItems,
+        until: Timestamp,
+    ) -> Option<String> {
+        // A promotion may rightly go back behind what the backup had.
+        if self.has_replica() {
+            return self.difference_from_period(found, Timestamp::MIN, until);
+        }
+
+        let Some(damage) = &self.damage else {
+            return self.difference_from_period(found, self.backed_up, until);
+        };
+        if let Some(class) = damage
+            .guarded
+            .iter()
+            .find(|class| !class.is_whole_in(found))
+        {
+            return Some(format!("the restored state has lost its {class:?}"));
+        }
+        self.difference_from_period(found, self.backed_up_before_deletion, until)
     }
 
     fn judge_moment(&mut self, found: &RewoundState, at: Timestamp, command: &str) {
@@ -601,10 +649,20 @@ impl ChaosWorld {
         }
     }
 
+    /// Notes that driftless has reported the state of this moment as backed up.
+    pub fn note_backed_up(&mut self, moment: Timestamp) {
+        if self.damage.is_none() {
+            self.backed_up = self.backed_up.max(moment.min(Timestamp::now()));
+        }
+    }
+
     /// Notes the period that a status says can be restored.
     pub fn note_reported_times(&mut self) {
         for status in self.statuses() {
             let backup = &status["pipelines"][0]["backup"];
+            if let Some(complete) = time_of(&backup["complete"]) {
+                self.note_backed_up(complete);
+            }
             self.reported.extend(
                 ["earliest", "complete"]
                     .iter()
@@ -674,6 +732,7 @@ impl ChaosWorld {
         if !self.wait(|world| Ok(world.is_shipped(now)))? {
             return self.abort(ViolationKind::BackupStalled, self.describe_daemons());
         }
+        self.note_backed_up(now);
         Ok(())
     }
 
@@ -695,19 +754,23 @@ impl ChaosWorld {
             return self.flag(ViolationKind::BackupStalled, self.describe_daemons());
         }
 
+        self.note_backed_up(now);
+        self.judge_newest_state();
+        if self.has_logs && self.damage.is_none() {
+            self.judge_members(now);
+        }
+    }
+
+    /// Checks a plain `restore`, at a moment at which the backup has all that the primary has.
+    pub fn judge_newest_state(&mut self) {
         let wrong = match (self.read_backup(None), &self.damage) {
             (Err(refusal), _) => Some(refusal),
-            (Ok(found), Some(damage)) => {
-                self.difference_from_period(&found, Timestamp::MIN, damage.since)
-            }
+            (Ok(found), Some(damage)) => self.difference_from_good_states(&found, damage.since),
             (Ok(_), None) if self.replica == ReplicaCondition::Accepting => None,
             (Ok(found), None) => difference(&found, &[self.history.current()]),
         };
         if let Some(wrong) = wrong {
             self.flag(ViolationKind::WrongRestore, wrong);
-        }
-        if self.has_logs && self.damage.is_none() {
-            self.judge_members(now);
         }
     }
 
@@ -732,11 +795,12 @@ impl ChaosWorld {
             to = folder.path().display()
         );
         let result = self.laptop.command(&line, SiteTimeouts::Long, None);
+        self.backed_up_sessions = sessions_in(folder.path());
         self.report.count("restores of events and recordings");
         if !result.is_success() {
             self.flag(ViolationKind::WrongRestore, result.summary());
         } else if let Some(lost) = self.sessions[self.primary]
-            .difference(&sessions_in(folder.path()))
+            .difference(&self.backed_up_sessions)
             .next()
         {
             self.flag(
@@ -758,11 +822,7 @@ impl ChaosWorld {
             return;
         }
 
-        let mark = "/apps/rehearsal".to_owned();
-        ChaosBackend::Sqlite(SqliteDb::at(folder.path())).write(&FromIterator::from_iter([(
-            mark.clone(),
-            Some("{}".into()),
-        )]));
+        mark_as_branch(folder.path());
         self.lab.replace();
         self.lab.configure(&format!(
             "- name: state\n  src: {{ type: sqlite, path: {path} }}\n{}",
@@ -776,14 +836,26 @@ impl ChaosWorld {
             self.report.count("backups of a copy");
         }
 
-        if self
-            .read_backup(None)
-            .is_ok_and(|found| found.contains_key(&mark))
-        {
-            self.flag(
-                ViolationKind::WrongRestore,
-                "a rehearsal has become production".into(),
-            );
+        self.judge_branch_ignored("a rehearsal");
+    }
+
+    /// Checks that a plain `restore` gives production's state, after the machine `who` has backed up a marked copy.
+    pub fn judge_branch_ignored(&mut self, who: &str) {
+        let until = self
+            .damage
+            .as_ref()
+            .map_or(Timestamp::now(), |damage| damage.since);
+        let wrong = match self.read_backup(None) {
+            Ok(found) if found.contains_key(BRANCH_MARK) => {
+                Some(format!("{who} has become production"))
+            }
+            // With a replica, this step also runs in the middle of a failover.
+            _ if self.has_replica() => None,
+            Ok(found) => self.difference_from_good_states(&found, until),
+            Err(refusal) => Some(refusal),
+        };
+        if let Some(wrong) = wrong {
+            self.flag(ViolationKind::WrongRestore, wrong);
         }
     }
 }

@@ -41,8 +41,7 @@ pub struct ChaosSite {
 impl ChaosSite {
     pub fn start(index: usize, kind: BackendKind, root: &Path) -> Self {
         let mount = root.join(SITE_NAMES[index]);
-        fs::create_dir_all(mount.join("log")).unwrap();
-        fs::create_dir_all(mount.join("recordings")).unwrap();
+        create_folders(&mount);
         fs::write(mount.with_extension("away"), "").unwrap();
 
         let backend = ChaosBackend::start(
@@ -125,6 +124,16 @@ impl ChaosSite {
         self.set_weather(self.outage);
     }
 
+    /// Moves the site's files into the folder `disk`, and leaves empty folders. The site must be reachable.
+    pub fn move_files(&self, disk: &Path) {
+        fs::rename(&self.mount, disk.join(self.mount.file_name().unwrap())).unwrap();
+        create_folders(&self.mount);
+    }
+
+    pub fn is_sqlite(&self) -> bool {
+        matches!(self.backend, ChaosBackend::Sqlite(_))
+    }
+
     /// Writes an audit event and a recording.
     pub fn record_session(&self, serial: u64) {
         let now = Timestamp::now();
@@ -152,6 +161,12 @@ impl ChaosSite {
     pub fn sessions(&self) -> BTreeSet<String> {
         sessions_in(&self.folder())
     }
+}
+
+/// Creates the folders of a site's audit events and recordings.
+pub fn create_folders(mount: &Path) {
+    fs::create_dir_all(mount.join("log")).unwrap();
+    fs::create_dir_all(mount.join("recordings")).unwrap();
 }
 
 /// Names all audit events and recordings.

@@ -59,6 +59,35 @@ pub enum StrayServer {
     Stopped,
 }
 
+/// Where and how the operator restores a cluster whose machine is lost.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Replacement {
+    /// With `--to src`, on a host of another name.
+    NewHost,
+    /// The same, but with the URI of the old path, if the backend is SQLite.
+    NewHostByUri,
+    /// With `--to src`, on a host of the old name.
+    SameHostName,
+}
+
+/// The clock of the machine on which `backup` runs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum MachineClock {
+    Right,
+    Ahead,
+    Behind,
+}
+
+impl MachineClock {
+    pub fn error_days(self) -> i64 {
+        match self {
+            Self::Right => 0,
+            Self::Ahead => 30,
+            Self::Behind => -30,
+        }
+    }
+}
+
 /// What happens to a server in an ordinary month.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RoutineEvent {
@@ -160,6 +189,10 @@ pub enum ChaosStep {
     LoseRegion(ReplicaLag),
     /// All roles are deleted. Before the failover, somebody starts an auth server on the held replica.
     UseReplica(StrayServer),
+    /// A cluster without a replica loses its backend and all files. It is restored to the same paths on an empty machine.
+    LoseMachine(Replacement),
+    /// The lost machine boots with its stale files, and stays up. If none was lost yet, that happens first.
+    BootLostMachine,
     Disconnect(TargetRole, SiteOutage),
     Reconnect,
     /// The primary is cut off for the moment of one write. Then that moment is restored into a scratch backend.
@@ -187,7 +220,7 @@ pub enum ChaosStep {
     Resume,
     Forget,
     /// The cluster writes, and `backup` must save that.
-    Backup,
+    Backup(MachineClock),
     /// The backup is restored into one of the sites, after that was emptied.
     Restore(TargetRole),
     /// The operator loads the primary's last dump on purpose, as the documents describe it.
@@ -198,6 +231,8 @@ pub enum ChaosStep {
     Recall,
     /// A restored copy is changed, and backed up as production is.
     Branch,
+    /// The same on another machine, where the copy has the path of production.
+    BranchAtSamePath,
     /// The older half of the backup is removed.
     Prune,
     /// The operator does what driftless prints, until the cluster is protected. Every sequence ends with this.
@@ -212,7 +247,7 @@ enum ExpectedSituation {
     FailedOver,
 }
 
-/// Each step but a crash, with its name, and its weight in each [`ExpectedSituation`].
+/// Each step but a crash, with its name, and its weight in each [`ExpectedSituation`] of a cluster with a replica.
 const STEPS: &[(&str, ChaosStep, [usize; 3])] = {
     use {ChaosStep::*, DisasterKind::*, PromoteOption::*, TargetRole::*};
     &[
@@ -267,6 +302,18 @@ const STEPS: &[(&str, ChaosStep, [usize; 3])] = {
             UseReplica(StrayServer::Stopped),
             [1, 0, 0],
         ),
+        ("lose-machine", LoseMachine(Replacement::NewHost), [0; 3]),
+        (
+            "lose-machine-by-uri",
+            LoseMachine(Replacement::NewHostByUri),
+            [0; 3],
+        ),
+        (
+            "lose-machine-same-name",
+            LoseMachine(Replacement::SameHostName),
+            [0; 3],
+        ),
+        ("boot-lost-machine", BootLostMachine, [0; 3]),
         (
             "cut-primary",
             Disconnect(Primary, SiteOutage::Cut),
@@ -304,15 +351,60 @@ const STEPS: &[(&str, ChaosStep, [usize; 3])] = {
         ("failback", Failback, [1, 1, 50]),
         ("resume", Resume, [1, 8, 0]),
         ("forget", Forget, [0, 3, 0]),
-        ("backup", Backup, [8, 2, 4]),
+        ("backup", Backup(MachineClock::Right), [8, 2, 4]),
+        ("backup-ahead", Backup(MachineClock::Ahead), [2, 1, 1]),
+        ("backup-behind", Backup(MachineClock::Behind), [1, 1, 1]),
         ("restore-primary", Restore(Primary), [1, 4, 1]),
         ("restore-replica", Restore(Replica), [2, 4, 1]),
         ("revert", Revert, [4, 0, 0]),
         ("rehearse", Rehearse, [2, 1, 1]),
         ("branch", Branch, [2, 2, 2]),
+        ("branch-at-same-path", BranchAtSamePath, [3, 0, 0]),
         ("prune", Prune, [2, 1, 2]),
         ("recall", Recall, [2, 1, 1]),
         ("protect", Protect, [4, 6, 10]),
+    ]
+};
+
+/// The steps that can befall a cluster with only a backup, and their weights while it is protected and while it is struck.
+const BACKUP_ONLY_STEPS: &[(ChaosStep, [usize; 2])] = {
+    use {ChaosStep::*, DisasterKind::*, TargetRole::*};
+    &[
+        (Write, [10, 3]),
+        (Dump, [1, 0]),
+        (Strike(Primary, Purge(CriticalClass::Users)), [5, 2]),
+        (Strike(Primary, Purge(CriticalClass::Roles)), [3, 3]),
+        (Strike(Primary, Wipe), [4, 1]),
+        (Strike(Primary, Garble), [2, 1]),
+        (Strike(Primary, Lose), [3, 1]),
+        (PurgeTwice, [1, 0]),
+        (HandOver, [1, 0]),
+        (ReturnAfterPurge, [1, 0]),
+        (ReturnAfterWipe, [1, 0]),
+        (LoseMachine(Replacement::NewHost), [3, 3]),
+        (LoseMachine(Replacement::NewHostByUri), [3, 2]),
+        (LoseMachine(Replacement::SameHostName), [2, 2]),
+        (BootLostMachine, [8, 2]),
+        (Disconnect(Primary, SiteOutage::Cut), [2, 1]),
+        (Disconnect(Primary, SiteOutage::Silent), [1, 0]),
+        (Reconnect, [1, 1]),
+        (Blink, [2, 0]),
+        (Start, [3, 4]),
+        (Stop, [6, 4]),
+        (Kill, [3, 2]),
+        (NewPod, [5, 5]),
+        (Resume, [1, 8]),
+        (Backup(MachineClock::Right), [5, 3]),
+        (Backup(MachineClock::Ahead), [5, 2]),
+        (Backup(MachineClock::Behind), [3, 2]),
+        (Restore(Primary), [2, 5]),
+        (Revert, [2, 0]),
+        (Rehearse, [2, 2]),
+        (Branch, [2, 1]),
+        (BranchAtSamePath, [6, 2]),
+        (Prune, [3, 1]),
+        (Recall, [3, 1]),
+        (Protect, [5, 20]),
     ]
 };
 
@@ -338,13 +430,35 @@ impl ChaosStep {
         Some(Self::Crash(point))
     }
 
+    /// Whether the step makes sense only for a cluster with a replica.
+    pub fn needs_replica(self) -> bool {
+        let is_crash = matches!(self, Self::Crash(_) | Self::FragilePod);
+        !is_crash && BACKUP_ONLY_STEPS.iter().all(|row| row.0 != self)
+    }
+
+    /// Returns each step as often as its weight says.
+    fn lots(has_replica: bool, situation: ExpectedSituation) -> Vec<Self> {
+        if has_replica {
+            let all = STEPS.iter();
+            return all
+                .flat_map(|(_, step, weights)| vec![*step; weights[situation as usize]])
+                .collect();
+        }
+        let is_struck = matches!(situation, ExpectedSituation::Struck);
+        let all = BACKUP_ONLY_STEPS.iter();
+        all.flat_map(|(step, weights)| vec![*step; weights[usize::from(is_struck)]])
+            .collect()
+    }
+
     /// The failpoints that this step's command may pass; `None` if it is no command.
     fn failpoints(self) -> Option<&'static [&'static str]> {
         match self {
-            Self::Promote(PromoteOption::Earlier) | Self::Restore(_) => Some(&FAILPOINTS[5..]),
+            Self::Promote(PromoteOption::Earlier) | Self::Restore(_) | Self::LoseMachine(_) => {
+                Some(&FAILPOINTS[5..])
+            }
             Self::Promote(_) => Some(&FAILPOINTS[..4]),
             Self::Failback => Some(&FAILPOINTS[4..]),
-            Self::Resume | Self::Forget | Self::Backup => Some(&[]),
+            Self::Resume | Self::Forget | Self::Backup(MachineClock::Right) => Some(&[]),
             _ => None,
         }
     }
@@ -362,32 +476,42 @@ impl fmt::Display for ChaosStep {
     }
 }
 
-/// All that is needed to repeat a run. Its text is such as `sqlite,etcd,logs write promote`.
+/// All that is needed to repeat a run. Its text is such as `sqlite,etcd,logs write promote`, with `none` in place of
+/// the second backend if the cluster has only a backup.
 #[derive(Clone)]
 pub struct ChaosSequence {
     /// The backends of `src` and `dst`.
     pub backends: [BackendKind; 2],
+    /// If not, the cluster has only a backup, and nothing uses `dst`.
+    pub has_replica: bool,
     /// Whether the cluster also has audit events and recordings.
     pub has_logs: bool,
     pub steps: Vec<ChaosStep>,
 }
 
 impl ChaosSequence {
-    /// Returns `length` steps, and crashes between them. The steps of a seed do not depend on `backends`.
+    /// Returns `length` steps, and crashes between them. The steps of a seed do not depend on `backends`. Every
+    /// third seed has only a backup.
     pub fn generate(seed: u64, length: usize, backends: &[BackendKind]) -> Self {
         let mut random = SplitMix(seed);
         let src = random.pick(backends);
         let other = random.pick(backends);
         let dst = random.pick(&[src, src, other]);
+        let has_replica = !seed.is_multiple_of(3);
+        // Most clusters without a replica are standalone, and only SQLite has equal paths on several machines.
+        let backends = if has_replica {
+            [src, dst]
+        } else if other == BackendKind::Sqlite {
+            [BackendKind::Sqlite; 2]
+        } else {
+            [src, BackendKind::Sqlite]
+        };
         let has_logs = random.below(5) == 0;
 
         let mut steps = Vec::new();
         let mut situation = ExpectedSituation::Protected;
         for _ in 0..length {
-            let lots = STEPS
-                .iter()
-                .flat_map(|(_, step, weights)| vec![*step; weights[situation as usize]]);
-            let step = random.pick(&lots.collect::<Vec<_>>());
+            let step = random.pick(&ChaosStep::lots(has_replica, situation));
 
             if let Some(failpoints) = step.failpoints()
                 && random.below(4) == 0
@@ -423,14 +547,19 @@ impl ChaosSequence {
                     | ChaosStep::UseReplica(_),
                     _,
                 ) => ExpectedSituation::FailedOver,
-                (ChaosStep::Protect, _) | (ChaosStep::Failback, ExpectedSituation::FailedOver) => {
+                (
+                    ChaosStep::Protect | ChaosStep::LoseMachine(_) | ChaosStep::BootLostMachine,
+                    _,
+                )
+                | (ChaosStep::Failback, ExpectedSituation::FailedOver) => {
                     ExpectedSituation::Protected
                 }
                 _ => situation,
             };
         }
         Self {
-            backends: [src, dst],
+            backends,
+            has_replica,
             has_logs,
             steps,
         }
@@ -452,6 +581,7 @@ impl ChaosSequence {
         }
         Self {
             backends,
+            has_replica: true,
             has_logs: false,
             steps,
         }
@@ -468,10 +598,11 @@ impl ChaosSequence {
         let setup: Vec<_> = words.next().unwrap_or_default().split(',').collect();
         let ([src, dst] | [src, dst, "logs"]) = setup[..] else {
             panic!(
-                "a sequence begins with its backends, such as `sqlite,etcd` or `sqlite,etcd,logs`"
+                "a sequence begins with its backends, such as `sqlite,etcd`, `sqlite,none` or `sqlite,etcd,logs`"
             );
         };
-        let backends = [src, dst].map(BackendKind::parse);
+        let has_replica = dst != "none";
+        let backends = [src, if has_replica { dst } else { "sqlite" }].map(BackendKind::parse);
         let step = |word| {
             let routine = RoutineEvent::of_both(backends)
                 .into_iter()
@@ -482,6 +613,7 @@ impl ChaosSequence {
         };
         Self {
             backends,
+            has_replica,
             has_logs: setup.len() == 3,
             steps: words.map(step).collect(),
         }
@@ -491,6 +623,7 @@ impl ChaosSequence {
 impl fmt::Display for ChaosSequence {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let [src, dst] = self.backends.map(BackendKind::name);
+        let dst = if self.has_replica { &dst } else { "none" };
         let logs = if self.has_logs { ",logs" } else { "" };
         write!(f, "{src},{dst}{logs}")?;
         self.steps.iter().try_for_each(|step| write!(f, " {step}"))

@@ -1,4 +1,4 @@
-//! Two sites, two machines and a backup; what the tester knows of them; and the steps that befall them.
+//! One or two sites, two machines and a backup; what the tester knows of them; and the steps that befall them.
 //!
 //! That knowledge comes from the tester's own deeds and clients, and from exit codes. It never comes from a record.
 
@@ -14,16 +14,17 @@ use jiff::{SignedDuration, Timestamp};
 use serde_json::{Value, json};
 
 use crate::OPTIONS;
-use crate::backend::ChaosBackend;
 use crate::cluster::{
     self, BackendItems, CriticalClass, GARBAGE, ItemWrites, PrimaryHistory, STRAY_HEARTBEAT,
     STRAY_ROLE,
 };
 use crate::machine::{ChaosMachine, CrashPoint, SiteTimeouts, Transcript};
+use crate::namesakes::Namesake;
 use crate::oracles::{OracleResult, SequenceReport, ViolationKind};
-use crate::site::{ChaosSite, DST, SRC, SiteOutage};
+use crate::site::{ChaosSite, DST, SITE_NAMES, SRC, SiteOutage};
 use crate::steps::{
-    ChaosSequence, ChaosStep, DisasterKind, PromoteOption, ReplicaLag, StrayServer, TargetRole,
+    ChaosSequence, ChaosStep, DisasterKind, MachineClock, PromoteOption, ReplicaLag, StrayServer,
+    TargetRole,
 };
 
 /// What the site that is not the primary holds.
@@ -37,13 +38,22 @@ pub enum ReplicaCondition {
     Abandoned,
     /// Anything.
     Harmed,
+    /// Nothing, because the cluster has only a backup.
+    Absent,
+}
+
+impl ReplicaCondition {
+    /// Whether the site holds a state that the primary has had.
+    pub fn is_intact(self) -> bool {
+        !matches!(self, Self::Harmed | Self::Absent)
+    }
 }
 
 /// What has struck the primary, and was neither accepted nor recovered from.
 pub struct UnrecoveredDamage {
     pub since: Timestamp,
     pub disasters: Vec<DisasterKind>,
-    /// The classes that the other site must keep.
+    /// The classes that the other site must keep; without a replica, that a restore must bring back.
     pub guarded: Vec<CriticalClass>,
     /// Whether a hold was seen that is for the first disaster alone.
     pub is_held: bool,
@@ -59,6 +69,8 @@ pub struct ChaosWorld {
     pub lab: ChaosMachine,
     /// The machine of an auth server at `src`. A gate asks about `dst`, so its file has the sites swapped.
     pub src_gate: ChaosMachine,
+    /// The machine on which the cluster ran before the last one was set up, if it can still boot.
+    pub lost_machine: Option<Namesake>,
     pub sites: [ChaosSite; 2],
     pub report: SequenceReport,
     recipient: String,
@@ -80,6 +92,12 @@ pub struct ChaosWorld {
     pub bookmark: Option<Timestamp>,
     /// The times that `status` has reported as backed up.
     pub reported: BTreeSet<Timestamp>,
+    /// The last moment at which the primary was undamaged, and whose state the backup is known to have.
+    pub backed_up: Timestamp,
+    /// What `backed_up` was when ordinary work last deleted an item. The brake takes that for the start of a disaster.
+    pub backed_up_before_deletion: Timestamp,
+    /// The audit events and recordings that the backup was seen to have.
+    pub backed_up_sessions: BTreeSet<String>,
     /// Earlier times were pruned.
     pub horizon: Option<Timestamp>,
     pub damage: Option<UnrecoveredDamage>,
@@ -116,6 +134,7 @@ impl ChaosWorld {
             laptop: machine("laptop"),
             lab: machine("lab"),
             src_gate: machine("src-gate"),
+            lost_machine: None,
             sites: [SRC, DST].map(|index| ChaosSite::start(index, sequence.backends[index], root)),
             report: SequenceReport::default(),
             recipient: etcd::run(keygen, &[]).unwrap().trim().to_owned(),
@@ -130,10 +149,17 @@ impl ChaosWorld {
             history: PrimaryHistory::default(),
             bookmark: None,
             reported: BTreeSet::new(),
+            backed_up: Timestamp::MIN,
+            backed_up_before_deletion: Timestamp::MIN,
+            backed_up_sessions: BTreeSet::new(),
             horizon: None,
             damage: None,
             accepted_losses: Vec::new(),
-            replica: ReplicaCondition::Harmed,
+            replica: if sequence.has_replica {
+                ReplicaCondition::Harmed
+            } else {
+                ReplicaCondition::Absent
+            },
             needs_failback: false,
             floors: BTreeMap::new(),
             sessions: Default::default(),
@@ -180,18 +206,20 @@ impl ChaosWorld {
             self.note_reported_times();
             self.take(*step)?;
             self.judge_sites()?;
-            if matches!(
-                step,
-                ChaosStep::Promote(_)
-                    | ChaosStep::LoseRegion(_)
-                    | ChaosStep::UseReplica(_)
-                    | ChaosStep::Restore(_)
-                    | ChaosStep::Failback
-                    | ChaosStep::NewPod
-                    | ChaosStep::Reconnect
-                    | ChaosStep::Protect
-                    | ChaosStep::Strike(_, DisasterKind::RollBack)
-            ) {
+            if self.has_replica()
+                && matches!(
+                    step,
+                    ChaosStep::Promote(_)
+                        | ChaosStep::LoseRegion(_)
+                        | ChaosStep::UseReplica(_)
+                        | ChaosStep::Restore(_)
+                        | ChaosStep::Failback
+                        | ChaosStep::NewPod
+                        | ChaosStep::Reconnect
+                        | ChaosStep::Protect
+                        | ChaosStep::Strike(_, DisasterKind::RollBack)
+                )
+            {
                 self.judge_gates();
             }
         }
@@ -202,6 +230,9 @@ impl ChaosWorld {
     }
 
     fn take(&mut self, step: ChaosStep) -> OracleResult {
+        if step.needs_replica() && !self.has_replica() {
+            return Ok(());
+        }
         match step {
             ChaosStep::Routine(..) => unreachable!("`routine` plays these sequences"),
             ChaosStep::Write => self.write(),
@@ -216,6 +247,8 @@ impl ChaosWorld {
             ChaosStep::ReturnAfterWipe => self.return_after_wipe()?,
             ChaosStep::LoseRegion(lag) => self.lose_region(lag)?,
             ChaosStep::UseReplica(server) => self.use_replica(server)?,
+            ChaosStep::LoseMachine(replacement) => self.lose_machine(replacement)?,
+            ChaosStep::BootLostMachine => self.boot_lost_machine()?,
             ChaosStep::Disconnect(role, outage) => {
                 self.sites[self.site(role)].set_outage(Some(outage))
             }
@@ -247,11 +280,13 @@ impl ChaosWorld {
             ChaosStep::Failback => self.failback()?,
             ChaosStep::Resume => self.resume(),
             ChaosStep::Forget => self.forget()?,
-            ChaosStep::Backup => self.backup(),
+            ChaosStep::Backup(MachineClock::Right) => self.backup(MachineClock::Right),
+            ChaosStep::Backup(clock) => self.back_up_with_wrong_clock(clock),
             ChaosStep::Restore(role) => self.restore(self.site(role))?,
             ChaosStep::Revert => self.revert()?,
             ChaosStep::Rehearse => self.judge_shipping(),
             ChaosStep::Branch => self.back_up_copy(),
+            ChaosStep::BranchAtSamePath => self.rehearse_at_same_path()?,
             ChaosStep::Prune => self.prune(),
             ChaosStep::Recall => self.judge_bookmark(),
             ChaosStep::Protect => self.protect()?,
@@ -271,18 +306,32 @@ impl ChaosWorld {
 
     fn configure(&self) {
         let [src, dst] = &self.sites;
-        let state = |src: &ChaosSite, dst: &ChaosSite| {
-            format!("- name: state\n  src: {}\n  dst: {}\n", src.yaml, dst.yaml)
-        };
-        self.src_gate.configure(&state(dst, src));
+        self.src_gate.configure(&format!(
+            "- name: state\n  src: {}\n  dst: {}\n",
+            dst.yaml, src.yaml
+        ));
 
-        let mut yaml = state(src, dst);
+        let yaml = self.pipelines();
+        self.machines
+            .iter()
+            .for_each(|machine| machine.configure(&yaml));
+    }
+
+    /// Returns the pipelines in production's file.
+    pub fn pipelines(&self) -> String {
+        let count = if self.has_replica() { 2 } else { 1 };
+        let sites = || SITE_NAMES.iter().zip(&self.sites).take(count);
+
+        let mut yaml = "- name: state\n".to_owned();
+        for (key, site) in sites() {
+            yaml += &format!("  {key}: {}\n", site.yaml);
+        }
         yaml += &self.backup_section();
         if self.has_filter {
             yaml += "  drop: [presence]\n";
         }
         if self.has_logs {
-            let mounts = [("src", src.mount.display()), ("dst", dst.mount.display())];
+            let mounts = Vec::from_iter(sites().map(|(key, site)| (key, site.mount.display())));
             let [audit, recordings] = self.member_names();
             yaml += &format!("- name: {audit}\n");
             if self.renames > 0 {
@@ -298,9 +347,7 @@ impl ChaosWorld {
                 );
             }
         }
-        self.machines
-            .iter()
-            .for_each(|machine| machine.configure(&yaml));
+        yaml
     }
 
     /// The names of the pipelines of audit events and recordings.
@@ -336,6 +383,10 @@ impl ChaosWorld {
         }
     }
 
+    pub fn has_replica(&self) -> bool {
+        self.replica != ReplicaCondition::Absent
+    }
+
     pub fn is_connected(&self) -> bool {
         self.sites.iter().all(ChaosSite::is_reachable)
     }
@@ -344,10 +395,12 @@ impl ChaosWorld {
         self.machines.iter().any(ChaosMachine::is_enabled)
     }
 
-    /// Whether a change must reach the replica, or the brake, without the operator.
-    fn is_replicating(&self) -> bool {
-        self.replica == ReplicaCondition::Following
-            && self.damage.is_none()
+    /// Whether a change must reach the replica or the brake without the operator; without a replica, the backup.
+    pub fn is_replicating(&self) -> bool {
+        matches!(
+            self.replica,
+            ReplicaCondition::Following | ReplicaCondition::Absent
+        ) && self.damage.is_none()
             && self.is_connected()
             && self.is_running()
     }
@@ -359,7 +412,7 @@ impl ChaosWorld {
     /// Whether any machine can learn from the sites which one is the primary.
     pub fn is_primary_evident(&self) -> bool {
         let tells = |site: usize| self.knows_timeline(site) && self.sites[site].is_reachable();
-        !self.is_contested && (tells(SRC) || tells(DST))
+        !self.has_replica() || (!self.is_contested && (tells(SRC) || tells(DST)))
     }
 
     pub fn reconnect(&mut self) {
@@ -409,10 +462,17 @@ impl ChaosWorld {
             return;
         }
         self.serial += 1;
-        self.commit(cluster::ordinary_changes(
-            self.history.current(),
-            self.serial,
-        ));
+        let changes = cluster::ordinary_changes(self.history.current(), self.serial);
+
+        // An item that comes and goes within one backlog of SQLite is never seen, and neither is its deletion.
+        let seen = self.history.between(self.backed_up, self.backed_up)[0];
+        let deletes_seen_item = changes
+            .iter()
+            .any(|(key, value)| value.is_none() && seen.contains_key(key));
+        if deletes_seen_item && self.damage.is_none() {
+            self.backed_up_before_deletion = self.backed_up;
+        }
+        self.commit(changes);
         if self.has_logs {
             self.sites[self.primary].record_session(self.serial);
         }
@@ -438,7 +498,7 @@ impl ChaosWorld {
             return;
         }
         for site in [SRC, DST] {
-            if site == self.primary || self.replica != ReplicaCondition::Harmed {
+            if site == self.primary || self.replica.is_intact() {
                 self.sites[site].dump();
                 self.dumped[site] = Some(self.recorded[site]);
             }
@@ -480,14 +540,16 @@ impl ChaosWorld {
         }
         let replica = self.sites[self.standby()].backend.read();
         let is_whole = |class: &CriticalClass| {
-            class.is_whole_in(&replica) && class.is_whole_in(self.history.current())
+            (class.is_whole_in(&replica) || !self.has_replica())
+                && class.is_whole_in(self.history.current())
         };
         let guarded: Vec<_> = CriticalClass::ALL.into_iter().filter(is_whole).collect();
         let must_hold = self.is_replicating()
             && !matches!(disaster, DisasterKind::RollBack | DisasterKind::Lose);
         // With the last record gone, a new pod would rightly take the other site for the primary.
-        let loses_last_record =
-            disaster == DisasterKind::Lose && !self.knows_timeline(self.standby());
+        let loses_last_record = disaster == DisasterKind::Lose
+            && self.has_replica()
+            && !self.knows_timeline(self.standby());
 
         let since = Timestamp::now();
         match disaster {
@@ -522,7 +584,7 @@ impl ChaosWorld {
             self.await_hold()?;
         } else if self.needs_failback && self.is_connected() {
             if disaster == DisasterKind::RollBack {
-                self.backup();
+                self.backup(MachineClock::Right);
             }
             self.fail_back_unaware()?;
         }
@@ -676,8 +738,7 @@ impl ChaosWorld {
         self.await_hold()?;
 
         // Other backends give the returning machine every change, so its brake may rightly go back to that deletion.
-        let is_sqlite = matches!(self.sites[self.primary].backend, ChaosBackend::Sqlite(_));
-        if is_sqlite && self.has_logs {
+        if self.sites[self.primary].is_sqlite() && self.has_logs {
             self.await_backup_attempt()?;
             self.judge_default_restores(good);
         }
@@ -826,6 +887,16 @@ impl ChaosWorld {
         self.protect()?;
         self.judge_shipping();
         Ok(())
+    }
+
+    /// The snapshot gets a wrong time. The order of the backup's entries must still say which state is the newest.
+    fn back_up_with_wrong_clock(&mut self, clock: MachineClock) {
+        // A machine has one clock, so no other process runs meanwhile.
+        self.while_stopped(|world| world.backup(clock));
+        if self.is_running() {
+            self.write();
+            self.judge_shipping();
+        }
     }
 
     fn blink(&mut self) -> OracleResult {
