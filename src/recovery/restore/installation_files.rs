@@ -5,12 +5,14 @@
 
 use std::collections::BTreeSet;
 use std::fs::Permissions;
-use std::os::unix::fs::PermissionsExt as _;
+use std::io;
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, lchown};
 use std::path::{Path, PathBuf};
 
 use driftless_backup::{BackedUpFile, BackupContentKind, DownloadedJournal};
 use driftless_core::error::{Error, Result};
 use driftless_core::git_ignore;
+use driftless_core::symlink_safe_path::SymlinkSafePath;
 use driftless_core::yaml::ProcessEnvironment;
 use driftless_lifecycle::ConfiguredSite;
 use driftless_teleport::init::{
@@ -21,7 +23,7 @@ use tempfile::TempDir;
 
 use super::members::{PlannedMember, PlannedMembers};
 use super::request::{RestoreEvent, RestoreObserver, RestoredPlaces};
-use crate::backup::extra_file_backup;
+use crate::backup::extra_file_backup::{self, FileOwner};
 use crate::config::{self, AnyPipeline, Config};
 use crate::service_setup::{self, ServiceSetup};
 
@@ -174,6 +176,10 @@ impl BackedUpFiles {
                     .map(|teleport| teleport.data_dir(root)),
                 ..RestoredPlaces::default()
             },
+            stores: self
+                .teleport_config()
+                .map(LocalStores::of)
+                .unwrap_or_default(),
         }
     }
 
@@ -185,7 +191,7 @@ impl BackedUpFiles {
         PlannedFiles {
             root,
             files,
-            places: RestoredPlaces::default(),
+            ..PlannedFiles::default()
         }
     }
 
@@ -219,12 +225,13 @@ impl BackedUpFiles {
         };
 
         if let Some((path, teleport)) = &self.teleport {
-            planned.replace(
-                path,
-                teleport
-                    .fitted(&stores)
-                    .map_err(|error| failed(path, error))?,
-            );
+            let fitted = teleport
+                .fitted(&stores)
+                .map_err(|error| failed(path, error))?;
+            if let Some(fitted) = BackedUpTeleportConfig::parse(fitted.as_bytes()) {
+                planned.stores = LocalStores::of(&fitted);
+            }
+            planned.replace(path, fitted);
             planned.places.teleport_config = Some(below(&root, path));
             planned.places.data_dir = Some(teleport.data_dir(&root));
         }
@@ -251,12 +258,69 @@ fn describe_member(member: &PlannedMember) -> Option<RestoredMember<'_>> {
     })
 }
 
+/// The folders of this machine in which the restored server keeps its data. They need not be in its `data_dir`.
+#[derive(Default)]
+struct LocalStores {
+    folders: Vec<PathBuf>,
+    /// The one among them that has the SQLite database.
+    sqlite: Option<PathBuf>,
+}
+
+impl LocalStores {
+    fn of(teleport: &BackedUpTeleportConfig) -> Self {
+        Self {
+            folders: teleport.local_folders(),
+            sqlite: teleport.sqlite_folder(),
+        }
+    }
+}
+
+/// Creates what is missing of `folder`, for `owner`. Audit logs and recordings get the owner of their folder.
+fn create_folder(folder: &Path, (user, group): FileOwner) -> io::Result<()> {
+    let missing = Vec::from_iter(folder.ancestors().take_while(|above| !above.exists()));
+    for new in missing.into_iter().rev() {
+        if let Some((parent, name)) = new.parent().zip(new.file_name()) {
+            SymlinkSafePath::make(parent, &format!("{}/", name.display()))?;
+            lchown(new, Some(user), Some(group))?;
+        }
+    }
+    Ok(())
+}
+
+/// Gives `owner` the files that root has created for the SQLite database in `folder`. Does not open them, because
+/// closing a file would release this process's locks on it.
+fn change_database_owner(folder: &Path, (user, group): FileOwner) -> io::Result<()> {
+    for name in [
+        "sqlite.db",
+        "sqlite.db-journal",
+        "sqlite.db-shm",
+        "sqlite.db-wal",
+        ".gitignore",
+    ] {
+        let path = folder.join(name);
+        let found = path.symlink_metadata();
+        if found.is_ok_and(|found| found.is_file() && found.uid() == 0 && found.nlink() == 1) {
+            lchown(path, Some(user), Some(group))?;
+        }
+    }
+    Ok(())
+}
+
+fn cannot_hand_over(folder: &Path, error: io::Error) -> Error {
+    Error::config(format!(
+        "cannot give {} to the owner of `data_dir`",
+        folder.display()
+    ))
+    .because(error)
+}
+
 /// The files that a restore writes.
 #[derive(Default)]
 pub(super) struct PlannedFiles {
     root: PathBuf,
     files: Vec<BackedUpFile>,
     pub places: RestoredPlaces,
+    stores: LocalStores,
 }
 
 impl PlannedFiles {
@@ -320,6 +384,12 @@ impl PlannedFiles {
             extra_file_backup::restore(file, &self.root, owner)?;
         }
 
+        if let Some(owner) = self.unprivileged_owner() {
+            for folder in &self.stores.folders {
+                create_folder(folder, owner).map_err(|error| cannot_hand_over(folder, error))?;
+            }
+        }
+
         // It gets the audit log and the recordings, and any folder other than `/` may be inside a checkout.
         if let Some(data_dir) = &self.places.data_dir
             && let Ok(inside) = data_dir.strip_prefix(&self.root)
@@ -330,6 +400,21 @@ impl PlannedFiles {
             })?;
         }
         Ok(())
+    }
+
+    /// Returns the owner of `data_dir`, if root runs this, and Teleport runs as another user.
+    fn unprivileged_owner(&self) -> Option<FileOwner> {
+        let owner = extra_file_backup::find_server_owner(self.places.data_dir.as_ref()?);
+        owner.filter(|(user, _)| *user != 0)
+    }
+
+    /// Lets the server open the SQLite database that the restore has written.
+    pub(super) fn hand_over_database(&self) -> Result<()> {
+        let Some((folder, owner)) = self.stores.sqlite.as_ref().zip(self.unprivileged_owner())
+        else {
+            return Ok(());
+        };
+        change_database_owner(folder, owner).map_err(|error| cannot_hand_over(folder, error))
     }
 
     pub(super) fn report_written(&self, observer: &mut impl RestoreObserver) -> Result<()> {

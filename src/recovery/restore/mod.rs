@@ -578,6 +578,7 @@ impl<'a> Restoration<'a> {
         let pipeline = destination.pipeline();
         let mut contents = None;
         if !request.dry_run {
+            files.hand_over_database()?;
             if members.has_any() {
                 destination_progress::note_lacks_members(config, pipeline).await?;
             }

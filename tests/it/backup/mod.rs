@@ -2,6 +2,7 @@
 
 mod attacks;
 mod large_cluster;
+mod lost_server;
 mod old_installation;
 mod prune;
 mod replaced_machine;

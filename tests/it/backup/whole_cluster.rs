@@ -17,7 +17,7 @@ use crate::support::output::{assert_says, event};
 use crate::support::route_side::RouteSide;
 
 /// Writes a recording of `size` bytes into the site's `folder`.
-fn record(site: &TestSite, folder: &str, n: u64, size: usize) {
+pub(super) fn record(site: &TestSite, folder: &str, n: u64, size: usize) {
     let folder = site.folder().join(folder);
     fs::create_dir_all(&folder).unwrap();
     fs::write(
@@ -284,7 +284,7 @@ fn events_and_recordings_outlive_their_deletion_and_a_new_pod() {
 }
 
 #[test]
-fn files_follow_the_links_of_debian_are_never_programs_and_never_stop_the_state() {
+fn files_follow_the_links_of_debian_are_never_programs_and_replace_others_only_by_force() {
     let case = BackupFixture::new("linked", "sqlite", None, "");
     let site = &case.site;
     let folder = site.folder().display().to_string();
@@ -311,20 +311,19 @@ fn files_follow_the_links_of_debian_are_never_programs_and_never_stop_the_state(
         "644"
     );
 
-    let (done, restored) = case.restore(&["--files-to", "root"]);
+    let (done, _) = case.restore(&["--files-to", "root"]);
     assert_says(
         &done,
-        1,
-        &["another file is there", "the state is restored"],
+        2,
+        &["another file is there", "nothing was changed", "--force"],
     );
+    assert_eq!(
+        sh(site, &format!("cat {file}; ls -d restored-* | wc -l")),
+        "other\n1"
+    );
+
+    let restored = case.restored(&["--files-to", "root", "--force"]);
     case.source.assert_in(&restored);
-    assert_says(
-        &case
-            .restore(&["--files-to", "root", "--skip-state", "--force"])
-            .0,
-        0,
-        &[],
-    );
     assert_eq!(
         sh(
             site,

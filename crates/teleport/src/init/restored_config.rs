@@ -11,7 +11,7 @@ use super::backup_files::{candidates, paths_in};
 use super::cluster_stores::ClusterStores;
 use super::config_plan::{ConfigPlan, PlannedPipeline, from_option};
 use super::ordered_yaml_map::OrderedYamlMap;
-use super::store_description::ClusterDataKind;
+use super::store_description::{ClusterDataKind, StoreDescription};
 use super::store_uri::{StoreUri, decode};
 use super::{ClusterFileFormat, standby_config};
 use crate::init::DEFAULT_DATA_DIR;
@@ -120,6 +120,27 @@ impl BackedUpTeleportConfig {
                     .unwrap_or(DEFAULT_DATA_DIR),
             ),
         )
+    }
+
+    /// Returns the folder of its state, if that is in SQLite.
+    pub fn sqlite_folder(&self) -> Option<PathBuf> {
+        match &self.cluster.state {
+            StoreDescription::Sqlite(keys) => keys.str("path").map(PathBuf::from),
+            _ => None,
+        }
+    }
+
+    /// Returns the folders that its settings name for the state, the audit events and the recordings.
+    pub fn local_folders(&self) -> Vec<PathBuf> {
+        let logs = self.cluster.audit.iter().chain([&self.cluster.recordings]);
+        let folders = logs.filter_map(|store| match store {
+            StoreDescription::Files(keys) => keys.str("path").map(PathBuf::from),
+            StoreDescription::Objects(uri) if uri.scheme == "file" => {
+                Some(decode(&uri.path).into())
+            }
+            _ => None,
+        });
+        folders.chain(self.sqlite_folder()).collect()
     }
 
     /// Returns the URI of the recordings in that `data_dir`.
