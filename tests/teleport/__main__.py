@@ -10,6 +10,7 @@ from eks import Eks
 from every_kind import EveryKind
 from failover import Brake, DynamoDb, Kafka, OldProxy, Rotation, Sqlite, ToEtcd, TwoPods
 from firestore import FromFirestore, ToFirestore
+from lost_machine import LostPostgreSql, LostSqlite
 from pairs import Pairs
 from postgresql import PostgreSql
 from release import Release  # Needs no Teleport, so it is a proof of its own in scripts/prove.sh.
@@ -24,7 +25,7 @@ from undo import Undo
 
 PROOFS = (Sqlite, DynamoDb, Rotation, Brake, Backup, Undo, Kafka, TestCluster, Chart, Eks, TwoServers, ThreeReaders,
           FromFirestore, ToFirestore, ToEtcd, Standalone, TwoPods, OldProxy, PostgreSql, Pairs, Sidecar, AutoScaling,
-          EveryKind, StandbySettings, RestoreEtcd, RestoreDynamoDb)
+          EveryKind, StandbySettings, RestoreEtcd, RestoreDynamoDb, LostSqlite, LostPostgreSql)
 
 sandbox.isolate()
 unittest.main(defaultTest=[proof.__name__ for proof in PROOFS], verbosity=2)

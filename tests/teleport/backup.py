@@ -19,9 +19,6 @@ STORAGE = """\
 
 
 class Backup(Sandbox):
-    def pin(self):
-        return re.search(r"sha256:\w+", self.home.tctl("status"))[0]
-
     def ask(self, *words):
         client = tsh(self, "alice", *words)
         return client.output() if client.succeeds() else ""
@@ -30,7 +27,7 @@ class Backup(Sandbox):
         _, region = aws.start(self)
         region.create_bucket("backups")
         uri = f"s3://backups/cluster?region={region.name}"
-        home = self.home = Machine(self, "home", cluster.configure(self, STORAGE.format(folder=self.folder)))
+        home = Machine(self, "home", cluster.configure(self, STORAGE.format(folder=self.folder)))
         token = self.write("token", "planted-token-in-a-file")
         home.config.write_text(home.config.read_text().replace("tokens: [", f'tokens: ["app:{token}", '))
         home.start()
@@ -38,7 +35,7 @@ class Backup(Sandbox):
         node = cluster.start_node(self)
         home.create(role("ssh", logins=["root"], node_labels={"*": "*"}), user("alice", "ssh", "auditor"))
         home.sign("alice")
-        pin = self.pin()
+        pin = home.pin()
         session = until("a session is recorded", lambda: self.ask("ssh", "-t", "root@node", "echo $SSH_SESSION_ID"), node).split()[-1]
         until("it plays", lambda: "session.end" in self.ask("play", "--format=json", session))
         self.write("identity", re.search(r"AGE-SECRET-KEY-\w+", self.call(
@@ -58,28 +55,29 @@ class Backup(Sandbox):
         home.process.end()
         for folder in ("data", "events", "records", "replica", "driftless-state"):
             shutil.rmtree(self.folder / folder)
-        for file in (home.config, token, self.key, self.folder / "clone.yaml", self.folder / "clone-standby.yaml"):
+        lost = (home.config, token, self.key, self.folder / "clone.yaml", self.folder / "clone-standby.yaml")
+        files = {file: file.read_bytes() for file in lost}
+        for file in files:
             file.unlink()
 
-        said = self.call(driftless(), "restore", "--from", uri, "--identity", "identity", "--files-to", "/",
-                         "--to", f"sqlite://{self.folder}/data/backend")
+        said = self.call(driftless(), "restore", "--from", uri, "--identity", "identity", "--to", "src")
+        self.assertEqual({file: file.read_bytes() for file in files}, files)
         home.start()
         home.wait()
         seconds = time.monotonic() - lost_at
-        self.assertEqual(self.pin(), pin)
+        self.assertEqual(home.pin(), pin)
         self.assertIn(pin, said)
         self.assertIn(session, self.ask("recordings", "ls"), "this searches the audit events")
         self.assertIn("session.end", self.ask("play", "--format=json", session))
         restored = home.names("roles")
         loss = lost_at - min((at for name, at in created.items() if name not in restored), default=lost_at)
         self.assertLessEqual(loss, MAX_LOSS)
-        # An agent announces itself only at its start, and every seven minutes.
-        node.end()
-        node = cluster.start_node(self)
         until("the old certificate opens a session", lambda: tsh(self, "alice", "ssh", "root@node", "true").succeeds(), node)
 
+        # The restore has added a snapshot of its own.
+        snapshot = min((self.folder / region.name).glob("buckets/backups/cluster/snapshots/*"))
         roles = self.call("bash", "-o", "pipefail", "-c",
-                          f"age -d -i identity {region.name}/buckets/backups/cluster/snapshots/*/* | zstd -d"
+                          f"age -d -i identity {snapshot}/* | zstd -d"
                           """| jq -r '.value | select(.kind == "role") | .metadata.name'""").split()
         self.assertLessEqual({"access", "editor", "ssh"}, set(roles))
         figure(f"backup: serving after {seconds:.1f} s with the same pin, events and recording, {loss:.1f} s lost; jq reads {len(roles)} roles")

@@ -114,6 +114,9 @@ class Machine:
     def tctl(self, *words):
         return self.shell(shell("tctl", *words), "tctl").output()
 
+    def pin(self):
+        return re.search(r"sha256:\w+", self.tctl("status"))[0]
+
     def get(self, kind):
         return json.loads(self.tctl("get", kind, "--format=json")) or []
 

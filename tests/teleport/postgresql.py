@@ -22,10 +22,16 @@ grant set on parameter session_replication_role, log_min_messages, log_min_error
 class Server:
     """A PostgreSQL server. It refuses root, so it has a user namespace in which it is someone else."""
 
-    def __init__(self, sandbox, port):
+    def __init__(self, sandbox, port, tls=None):
+        """With `tls`, the paths of a certificate and of its key, the server refuses connections that are not encrypted."""
         self.sandbox, self.port = sandbox, port
         self.programs = max(Path("/usr/lib/postgresql").glob("*/lib/wal2json.so")).parents[1] / "bin"
         sandbox.call(*self.command("initdb"), "--no-sync", "--username=postgres", "--auth-host=scram-sha-256")
+        if tls:
+            folder = sandbox.folder / f"postgresql-{port}"
+            (folder / "postgresql.auto.conf").write_text(f"ssl = on\nssl_cert_file = '{tls[0]}'\nssl_key_file = '{tls[1]}'\n")
+            rules = folder / "pg_hba.conf"
+            rules.write_text(re.sub(r"^host ", "hostssl ", rules.read_text(), flags=re.MULTILINE))
         self.start()
         self.run(ROLES)
         if self.run("select 1 from pg_settings where name = 'output_plugin_libraries'"):
@@ -53,7 +59,10 @@ class Server:
     def create(self, database):
         """Returns the URI with which Teleport uses the new database."""
         self.run(f"create database {database} owner teleport template template0 encoding UTF8 locale 'C'")
-        return f"postgresql://teleport:{PASSWORD}@127.0.0.1:{self.port}/{database}?sslmode=disable"
+        return self.uri(database)
+
+    def uri(self, database, query="sslmode=disable", host="127.0.0.1"):
+        return f"postgresql://teleport:{PASSWORD}@{host}:{self.port}/{database}?{query}"
 
 
 def as_driftless(text):

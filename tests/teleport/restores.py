@@ -13,11 +13,8 @@ from sandbox import Sandbox, driftless, figure, until
 class Restore(Sandbox):
     """A subclass provides the backend, and destroys it."""
 
-    def pin(self, machine):
-        return re.search(r"sha256:\w+", machine.tctl("status"))[0]
-
     def test_the_cluster_starts_from_its_backup(self):
-        storage, uri = self.provide()
+        storage = self.provide()
         home = Machine(self, "home", cluster.configure(self, f"  storage: {json.dumps(storage)}"))
         home.start()
         home.wait()
@@ -26,7 +23,7 @@ class Restore(Sandbox):
         for name in ("alice", "mallory"):
             home.sign(name)
         until("mallory gets a shell", lambda: tsh(self, "mallory", "ssh", "root@node", "true").succeeds(), node)
-        pin = self.pin(home)
+        pin = home.pin()
 
         backup = f"file://{self.folder}/bucket"
         said = self.call(driftless(), "init", "--teleport-config", home.config, "--backup-to", backup, "-o", "clone.yaml")
@@ -36,18 +33,18 @@ class Restore(Sandbox):
         home.create(lock("mallory"))
         until("the backup has the lock", lambda: self.start(driftless(), "show", *archive, "lock/mallory").succeeds(), run)
 
-        for process in (run, home.process, node):
+        for process in (run, home.process):
             process.end()
         self.destroy()
         for folder in ("data", "driftless-state"):
             shutil.rmtree(self.folder / folder)
-        home.config.unlink()
+        for file in (home.config, self.folder / "clone.yaml"):
+            file.unlink()
 
-        self.call(driftless(), "restore", *archive, "--to", uri, "--files-to", "/", "--servers-stopped")
+        self.call(driftless(), "restore", *archive, "--to", "src")
         home.start()
         home.wait()
-        self.assertEqual(self.pin(home), pin)
-        node = cluster.start_node(self)
+        self.assertEqual(home.pin(), pin)
         until("the old certificate opens a session", lambda: tsh(self, "alice", "ssh", "root@node", "true").succeeds(), node)
         self.assertFalse(tsh(self, "mallory", "ssh", "root@node", "true").succeeds())
         self.assertRaisesRegex(AssertionError, "lock targeting", home.sign, "mallory")
@@ -57,8 +54,7 @@ class Restore(Sandbox):
 class RestoreEtcd(Restore):
     def provide(self):
         self.etcd = self.serve(2379, "etcd", "--data-dir", "etcd")
-        storage = {"type": "etcd", "peers": ["http://127.0.0.1:2379"], "prefix": "/teleport", "insecure": True}
-        return storage, "etcd://127.0.0.1:2379/teleport?insecure=true"
+        return {"type": "etcd", "peers": ["http://127.0.0.1:2379"], "prefix": "/teleport", "insecure": True}
 
     def destroy(self):
         self.etcd.end()
@@ -68,8 +64,7 @@ class RestoreEtcd(Restore):
 class RestoreDynamoDb(Restore):
     def provide(self):
         self.region, _ = aws.start(self)
-        storage = {"type": "dynamodb", "region": self.region.name, "table_name": "teleport"}
-        return storage, f"dynamodb://teleport?region={self.region.name}"
+        return {"type": "dynamodb", "region": self.region.name, "table_name": "teleport"}
 
     def destroy(self):
         dynamodb = self.region.client("dynamodb")

@@ -140,12 +140,17 @@ class Sandbox(unittest.TestCase):
 
     def make_certificates(self):
         zones = [f"*.{service}{region}.amazonaws.com" for region in REGIONS for service in ("", "s3.", "dynamodb.")]
-        names = ",".join(f"DNS:{name}" for name in ["localhost", CLUSTER, *zones])
-        new = "openssl req -x509 -nodes -days 2 -newkey ec -pkeyopt ec_paramgen_curve:P-256".split()
+        self.issue_certificate(self.ca, self.certificate, self.key, ["localhost", CLUSTER, *zones])
+
+    def issue_certificate(self, ca, certificate, key, hosts):
+        """Creates a certificate authority, and a certificate of it for these hosts."""
+        names = ",".join(f"DNS:{name}" for name in hosts)
+        new = ["openssl", "req", "-x509", "-nodes", "-days", "2", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256"]
+        ca_key = f"{ca.stem}.key"
         # Python verifies by RFC 5280, which requires this extension of an authority.
-        self.call(*new, "-subj", "/CN=authority", "-keyout", "ca.key", "-out", self.ca, "-addext", "keyUsage=critical,keyCertSign")
-        self.call(*new, "-subj", "/CN=server", "-keyout", self.key, "-out", self.certificate, "-CA", self.ca,
-                  "-CAkey", "ca.key", "-addext", f"subjectAltName={names}", "-addext", "basicConstraints=CA:false")
+        self.call(*new, "-subj", "/CN=authority", "-keyout", ca_key, "-out", ca, "-addext", "keyUsage=critical,keyCertSign")
+        self.call(*new, "-subj", "/CN=server", "-keyout", key, "-out", certificate, "-CA", ca,
+                  "-CAkey", ca_key, "-addext", f"subjectAltName={names}", "-addext", "basicConstraints=CA:false")
 
     def write(self, name, text):
         path = self.folder / name
