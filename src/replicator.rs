@@ -461,7 +461,15 @@ impl Replicator {
     /// # Errors
     /// Config, if nothing was promoted, or if a pipeline renames or masks. Transient, if a side does not answer.
     pub async fn failback(&self) -> Result<Vec<FailbackReport>> {
-        Box::pin(failback::failback(&self.written.with_replicas()?)).await
+        self.failback_showing(&[]).await
+    }
+
+    /// Like [`Replicator::failback`]. Each pipeline reports to its status in `shown`.
+    pub(crate) async fn failback_showing(
+        &self,
+        shown: &[LiveStatus],
+    ) -> Result<Vec<FailbackReport>> {
+        Box::pin(failback::failback(&self.written.with_replicas()?, shown)).await
     }
 
     /// Says whether auth servers may start on `dst`, whichever way the pipelines point.

@@ -98,7 +98,7 @@ impl ServiceSetup {
         }
 
         let mut text =
-            format!("# Written by `driftless init --service`.\n[Service]\nUser={user}\n");
+            format!("# Written by driftless.\n[Service]\nUser={user}\n");
         for folder in &self.written {
             let missing = Vec::from_iter(folder.ancestors().take_while(|above| !above.exists()));
             DirBuilder::new()

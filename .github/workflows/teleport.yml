@@ -21,7 +21,7 @@ jobs:
           - major: 18
             proofs: >-
               Sqlite DynamoDb ToEtcd PostgreSql Backup RestoreEtcd RestoreDynamoDb
-              Rotation Brake Undo EveryKind StandbySettings TestCluster
+              LostSqlite LostPostgreSql Rotation Brake Undo EveryKind StandbySettings TestCluster
           - major: 17
             proofs: Sqlite Backup
     container:

@@ -425,6 +425,9 @@ fn lost_resources(lost: &OverwrittenItems) -> UserMessage {
         let names = some_of(&lost.only_old);
         message.field("only there", format!("{names}; lost, or deleted since"));
     }
+    if !lost.deleted_since.is_empty() {
+        message.field("deleted since", some_of(&lost.deleted_since));
+    }
     if !lost.differed.is_empty() {
         let names = some_of(&lost.differed);
         let value = format!("{names}; the old versions are in replaced.jsonl");

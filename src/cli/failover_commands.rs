@@ -15,12 +15,14 @@ use crate::cli::args::{GateArgs, PromoteArgs};
 use crate::cli::confirm::{PromptAnswerSource, ask};
 use crate::cli::exit_codes::ProgramExitCode;
 use crate::cli::message::{TerminalColour, UserMessage};
+use crate::cli::progress;
 use crate::cli::result_printer::{ResultPrinter, line};
 use crate::cli::{command_receipts, signals};
 use crate::commands::cluster_confirmation::LiveBackendCause;
 use crate::commands::gate;
 use crate::commands::promote::PromotionReceipt;
 use crate::config::{BackupKeyring, Config, PipelineConfig};
+use crate::pipeline::live_status::LiveStatus;
 use crate::pipeline::source_health::SourceHealth;
 use crate::sites::replication_direction;
 use crate::{FailoverOptions, Overrides, PreparedFailover, Replicator};
@@ -411,7 +413,16 @@ pub(super) async fn failback(
         .try_for_each(|policy| printer.policy(policy))?;
         return Ok(ProgramExitCode::Done);
     }
-    let all = replicator.failback().await?;
+    let config = replicator.config();
+    let rows = config.pipelines.iter().map(|one| &one.name);
+    let names = rows.chain(config.object_pipelines.iter().map(|one| &one.name));
+    let shown = Vec::from_iter(names.map(|name| LiveStatus::new(name)));
+    let all = progress::during(
+        shown.clone(),
+        !printer.json,
+        replicator.failback_showing(&shown),
+    )
+    .await?;
     all.iter()
         .try_for_each(|one| printer.report("failback", one, &command_receipts::failed_back(one)))?;
     printer.say(&command_receipts::after_failback(

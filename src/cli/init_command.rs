@@ -224,7 +224,7 @@ fn hand_over(
         text += &format!(
             "Only this private key (an age identity) can read the backup. It is stored nowhere, and never shown again.\nSave these two lines as a \
              file, away from this cluster and its cloud account:\n\n# driftless restore --from {} --identity FILE --to \
-             sqlite:///DIR --files-to DIR\n{identity}\n\n",
+             src --production\n{identity}\n\n",
             driftless_teleport::change_freeze::shell_word(uri)
         );
     }

@@ -204,7 +204,14 @@ fn run(command: &CliCommand, printer: ResultPrinter) -> Result<ProgramExitCode> 
             printer,
         )),
         CliCommand::Failback(options) => block_on(failover_commands::failback(
-            &replacing(&options.sides, options.replace_copy)?,
+            &permitted(
+                &options.sides,
+                Overrides {
+                    replace_copy: options.replace_copy,
+                    servers_stopped: options.servers_stopped,
+                    ..Overrides::default()
+                },
+            )?,
             options.print_iam,
             printer,
         )),
@@ -443,6 +450,10 @@ fn replacing(sides: &ConfigOrUrisArgs, replace_copy: bool) -> Result<Replicator>
         replace_copy,
         ..Overrides::default()
     };
+    permitted(sides, permissions)
+}
+
+fn permitted(sides: &ConfigOrUrisArgs, permissions: Overrides) -> Result<Replicator> {
     Replicator::new(Config {
         permissions,
         ..require_rows(load_sides(sides)?)?

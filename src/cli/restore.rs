@@ -273,11 +273,6 @@ fn restored(
         name, at, snapshot, ..
     } = done;
     let verb = if dry_run { "would restore" } else { "restored" };
-    let place = if done.place.is_empty() {
-        String::new()
-    } else {
-        format!(" ({})", done.place)
-    };
     let at = if *at == HistoryBound::End.to_string() {
         "the end of the history"
     } else {
@@ -288,7 +283,7 @@ fn restored(
         .map_or("an unknown time".into(), |at| at.to_string());
 
     let sentence = format!(
-        "{name}: {verb} the state at {at}{place} from snapshot {snapshot} (completed at {ended}): {} and {}, in \
+        "{name}: {verb} the state at {at} from snapshot {snapshot} (completed at {ended}): {} and {}, in \
          {seconds:.1} s",
         counted(done.items, "item"),
         counted(done.changes, "change"),

@@ -1,14 +1,16 @@
 //! `failback`: makes the old backends the replica of the promoted ones. The next `promote` then goes back.
 //!
 //! 1. Ask both sides, and make every check that the pipelines would make.
-//! 2. Save the old side, encrypted. Fetch the audit events and the objects that only it has.
-//! 3. Record that the old side is the replica, and start the pipelines in the new direction.
-//! 4. Wait until the replica is complete, and list what only the old side had.
+//! 2. Save the old side, encrypted, and record that it is the replica.
+//! 3. Replicate the state. While that goes on, fetch the audit events and the objects that only the old side has.
+//! 4. Wait until all other replicas are complete too, and list what only the old side had.
 //!
 //! Invariant: every step may be repeated, and a second call does not turn the pipelines again.
 
+mod late_data;
 pub(crate) mod old_side;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -29,30 +31,27 @@ use driftless_lifecycle::{
 };
 use jiff::Timestamp;
 use serde::Serialize;
-use tokio_util::sync::CancellationToken;
 
 use self::old_side::SavedOldSide;
 use crate::backup;
 use crate::commands::promote::mark_primary::drop_slot;
-use crate::config::{Config, PipelineConfig, SnapshotConfig};
+use crate::config::{Config, PipelineConfig};
 use crate::daemon::pipeline_runner::OpenedPipelines;
-use crate::objects::{OpenObjectPipeline, one_shot_commands};
 use crate::pipeline::command_lock::CommandLock;
 use crate::pipeline::live_status::LiveStatus;
 use crate::pipeline::open_pipeline::OpenPipeline;
 use crate::pipeline::pipeline_status::was_consistent;
 use crate::pipeline::replaced_items::{self, OverwrittenItems};
 use crate::pipeline::source_health::{SourceHealth, harm_since};
-use crate::pipeline::{brake_hold, clone_once, pipeline_builder, progress_probe};
+use crate::pipeline::{brake_hold, pipeline_builder, progress_probe};
 use crate::pipeline_ownership;
 use crate::recovery::execute::execute;
-use crate::recovery::gather::damage_of_primary;
 use crate::recovery::gather::replica_holds::find_removals;
+use crate::recovery::gather::{damage_of_primary, find_deleted_keys};
 use crate::sites::cluster_sites::ClusterSites;
 use crate::sites::observe::{ClusterView, CommandEvidence};
 use crate::sites::replication_direction::{self, ClusterDirections};
 use crate::sites::site_records::release;
-use crate::sites::write_guard::DestinationWritePermit;
 use crate::state_dir::StateDir;
 
 /// What a failback did to one pipeline. Field names are stable: scripts read them.
@@ -76,12 +75,12 @@ pub struct FailbackReport {
     pub old_side: SavedOldSide,
 }
 
-/// Turns each promoted pipeline of `config`, and completes its new replica.
+/// Turns each promoted pipeline of `config`, and completes its new replica. Each reports to its status in `shown`.
 ///
 /// # Errors
 /// Config, if a pipeline was not promoted or cannot be reversed, and whatever refuses `run`. Transient, if a side does
 /// not answer.
-pub(crate) async fn failback(config: &Config) -> Result<Vec<FailbackReport>> {
+pub(crate) async fn failback(config: &Config, shown: &[LiveStatus]) -> Result<Vec<FailbackReport>> {
     let written = &config.without_captures()?;
     let mut turns = Vec::new();
     for sites in ClusterSites::all(written)? {
@@ -128,32 +127,70 @@ pub(crate) async fn failback(config: &Config) -> Result<Vec<FailbackReport>> {
     for turn in &turns {
         Box::pin(turn.save_old_side(written, &routes)).await?;
     }
-    if after
-        .pipelines
-        .iter()
-        .any(|pipeline| turns.iter().any(|turn| turn.enrolls(pipeline)))
-    {
-        copy_objects(&before).await;
-    }
+    let mut late = Vec::new();
     for turn in &mut turns {
-        Box::pin(turn.carry_out(&before, &routes))
-            .await
-            .map_err(with_rights)?;
+        late.extend(
+            Box::pin(turn.carry_out(&before, &routes))
+                .await
+                .map_err(with_rights)?,
+        );
         failpoint::reach("failback-turned");
     }
-    Box::pin(complete_replicas(&after, &routes))
+
+    let fetching = async {
+        for (pipeline, promotion) in late {
+            let status = status_of(shown, &pipeline.name);
+            Box::pin(late_data::fetch_events(
+                &before, pipeline, promotion, status,
+            ))
+            .await?;
+        }
+        let mut turned = turns.iter().filter(|turn| turn.is_copied_here());
+        if let Some(promotion) = turned.next().map(ClusterFailback::promotion) {
+            for pipeline in &before.object_pipelines {
+                late_data::copy_objects(
+                    &before,
+                    pipeline,
+                    promotion,
+                    status_of(shown, &pipeline.name),
+                )
+                .await;
+            }
+        }
+        Ok(())
+    };
+    let (leaders, followers): (Vec<_>, Vec<_>) = routes
+        .iter()
+        .partition(|route| route.pipeline.leader.is_none());
+    Box::pin(complete_replicas(&after, &leaders, shown, fetching))
         .await
         .map_err(with_rights)?;
+    if !followers.is_empty() {
+        let all = [leaders, followers].concat();
+        Box::pin(complete_replicas(&after, &all, shown, async { Ok(()) }))
+            .await
+            .map_err(with_rights)?;
+    }
     for turn in &turns {
         turn.note_other_copier().await?;
     }
-    copy_objects(&after).await;
+    for pipeline in &after.object_pipelines {
+        late_data::copy_objects(&after, pipeline, None, status_of(shown, &pipeline.name)).await;
+    }
 
-    after
-        .replicas()
-        .into_iter()
-        .map(|slices| report(&after, slices, &turns))
-        .collect()
+    let mut reports = Vec::new();
+    for slices in after.replicas() {
+        reports.push(Box::pin(report(&after, slices, &turns)).await?);
+    }
+    Ok(reports)
+}
+
+/// Returns the status for the next run of the pipeline `name`.
+fn status_of(shown: &[LiveStatus], name: &str) -> LiveStatus {
+    let found = shown.iter().find(|status| status.get().name == name);
+    let status = found.cloned().unwrap_or_else(|| LiveStatus::new(name));
+    status.reset();
+    status
 }
 
 /// The failback of one cluster.
@@ -231,7 +268,15 @@ impl ClusterFailback {
         {
             return Ok(());
         }
-        Box::pin(refuse_harm(after, route)).await?;
+        let record = progress_probe::inspect(route).await?;
+        let mut live_servers = Ok(());
+        if let Some(servers) = route.heartbeats() {
+            live_servers = servers.before_claim(record.as_ref()).await;
+        }
+        let has_live_servers = live_servers
+            .as_ref()
+            .is_err_and(|error| error.kind() == ErrorKind::Live);
+        Box::pin(refuse_harm(after, route, has_live_servers)).await?;
         if route.pipeline.leader.is_none()
             && let Some(damage) = Box::pin(self.damage(after, route)).await?
         {
@@ -240,10 +285,13 @@ impl ClusterFailback {
                 .map_err(|error| error.during(format!("fail back {name}")))?;
         }
 
-        let record = progress_probe::inspect(route).await?;
-        if let Some(servers) = route.heartbeats() {
-            servers.before_claim(record.as_ref()).await?;
-        }
+        live_servers.map_err(|error| {
+            if has_live_servers {
+                error.with_remedy("If it is stopped already, add", "--servers-stopped")
+            } else {
+                error
+            }
+        })?;
 
         if route.source.topic.is_some() {
             return Ok(());
@@ -295,22 +343,33 @@ impl ClusterFailback {
             })
     }
 
-    async fn carry_out(&mut self, before: &Config, routes: &[OpenPipeline]) -> Result<()> {
+    /// Returns when the live side was promoted.
+    fn promotion(&self) -> Option<Timestamp> {
+        self.view.topology.timeline().fork().map(|fork| fork.began)
+    }
+
+    /// Records the turn. Returns the pipelines of `before` that have late events, each with [`Self::promotion`].
+    async fn carry_out<'c>(
+        &mut self,
+        before: &'c Config,
+        routes: &[OpenPipeline],
+    ) -> Result<Vec<(&'c PipelineConfig, Option<Timestamp>)>> {
         let owner = pipeline_ownership::identify(&self.view.sites.state_dir)?;
 
-        for pipeline in before.pipelines.iter().filter(|one| self.enrolls(one)) {
-            let receipt = self.view.receipt(pipeline.destination(), &pipeline.name);
-            let is_complete = receipt.is_some_and(|receipt| receipt["source_used"] == true);
-            if pipeline.leader.is_some()
-                && !is_complete
-                && !pipeline.src.is_topic()
-                && let Err(error) = Box::pin(fetch_events(before, pipeline)).await
+        let mut late = Vec::new();
+        for pipeline in &before.pipelines {
+            let is_promoted =
+                pipeline.cluster_name() == self.view.sites.name() && self.promotion().is_some();
+            let has_events = is_promoted && pipeline.leader.is_some() && !pipeline.src.is_topic();
+            // An interrupted failback has enrolled the old side, and has left the checkpoint.
+            if has_events
+                && (self.enrolls(pipeline)
+                    || Box::pin(late_data::has_checkpoint(before, pipeline)).await?)
             {
-                tracing::warn!(%error, "audit events that only the old side has stay there");
-            }
-
-            if let Some(warning) =
-                drop_slot(before, &OpenPipeline::open(before, pipeline)?, false).await
+                late.push((pipeline, self.promotion()));
+            } else if self.enrolls(pipeline)
+                && let Some(warning) =
+                    drop_slot(before, &OpenPipeline::open(before, pipeline)?, false).await
             {
                 tracing::warn!("{warning}");
             }
@@ -344,7 +403,7 @@ impl ClusterFailback {
             .expect("the plan ends with the replication");
         execute(records, &mut self.view).await?;
         self.view.remember()?;
-        self.note_other_copier().await
+        self.note_other_copier().await.map(|()| late)
     }
 
     /// Notes it if another machine has claimed the copy.
@@ -380,35 +439,13 @@ async fn decide(
     view.decide_with(LifecycleCommand::Failback, facts).await
 }
 
-/// Adds to the live audit log the events that had not reached it by the promotion.
-async fn fetch_events(config: &Config, pipeline: &PipelineConfig) -> Result<()> {
-    let adding = PipelineConfig {
-        snapshot: SnapshotConfig::Diff,
-        force: true,
-        prune: false,
-        ..pipeline.clone()
-    };
-    let mut route = OpenPipeline::open(config, &adding)?;
-    // The log is append-only, so this changes nothing that the cluster has written.
-    route.permit = DestinationWritePermit::Granted;
-    let owner = pipeline_ownership::identify(&route.local)?;
-
-    release(&route.sink, &route.id, &owner, None).await?;
-    let work = pipeline_builder::pipeline(
-        &route,
-        config,
-        owner.clone(),
-        LiveStatus::new(&adding.name),
-        CancellationToken::new(),
-    );
-    let copied = clone_once::once(work, &route).await;
-    release(&route.sink, &route.id, &owner, None)
-        .await
-        .and(copied.map(drop))
-}
-
-/// Runs those of `routes` that no other machine runs, until every replica is complete.
-async fn complete_replicas(config: &Config, routes: &[OpenPipeline]) -> Result<()> {
+/// Runs those of `routes` that no other machine runs, until every replica is complete, and the work that comes `then` is done.
+async fn complete_replicas(
+    config: &Config,
+    routes: &[&OpenPipeline],
+    shown: &[LiveStatus],
+    then: impl Future<Output = Result<()>>,
+) -> Result<()> {
     let mut running = Config {
         pipelines: Vec::new(),
         object_pipelines: Vec::new(),
@@ -439,7 +476,8 @@ async fn complete_replicas(config: &Config, routes: &[OpenPipeline]) -> Result<(
     }
     failpoint::reach("failback-claiming");
 
-    let mut pipelines = OpenedPipelines::open(&Arc::new(running), &[], &mut LiveStatus::new)?;
+    let mut pipelines =
+        OpenedPipelines::open(&Arc::new(running), &[], &mut |name| status_of(shown, name))?;
     for name in abandoned {
         pipelines.take_over(name);
     }
@@ -451,15 +489,12 @@ async fn complete_replicas(config: &Config, routes: &[OpenPipeline]) -> Result<(
         })
     };
     let complete = until(routes, |frontier| all_agree() && was_consistent(frontier));
-    pipelines
-        .run_during(
-            &[],
-            Box::pin(waiting(
-                "the old backend to become a complete replica",
-                complete,
-            )),
-        )
-        .await
+    let work = async {
+        waiting("the old backend to become a complete replica", complete).await?;
+        failpoint::reach("failback-protected");
+        then.await
+    };
+    pipelines.run_during(&[], Box::pin(work)).await
 }
 
 fn with_rights(error: Error) -> Error {
@@ -496,7 +531,7 @@ fn offer_to_create(error: Error) -> Error {
 
 /// Fails if `route`, which runs in the new direction, would destroy a cluster. `--replace-copy` gives up another
 /// cluster in the old backend. Nothing accepts a live backend that was harmed since its promotion.
-async fn refuse_harm(config: &Config, route: &OpenPipeline) -> Result<()> {
+async fn refuse_harm(config: &Config, route: &OpenPipeline, has_live_servers: bool) -> Result<()> {
     if !any_row(&*route.sink.store, |_| Ok(true)).await? {
         return Ok(());
     }
@@ -507,8 +542,18 @@ async fn refuse_harm(config: &Config, route: &OpenPipeline) -> Result<()> {
         if config.permissions.replace_copy {
             return Ok(());
         }
-        Error::config("the old backend holds another cluster now")
-            .with_remedy("If nobody needs that, add", "--replace-copy")
+        if has_live_servers {
+            Error::config(
+                "the old backend holds another cluster now, whose auth server was running recently",
+            )
+            .with_remedy(
+                "If nobody needs that, stop the server, and add",
+                "--replace-copy --servers-stopped",
+            )
+        } else {
+            Error::config("the old backend holds another cluster now")
+                .with_remedy("If nobody needs that, add", "--replace-copy")
+        }
     } else {
         let command = AdvisedCommand::PromoteSite(route.pipeline.destination());
         Error::config(format!(
@@ -561,7 +606,7 @@ async fn refuse_stale_topic(route: &OpenPipeline) -> Result<()> {
 }
 
 /// Waits until the frontier of each pipeline `is_reached`, whichever process runs it.
-async fn until(routes: &[OpenPipeline], is_reached: impl Fn(&Checkpoint) -> bool) -> Result<()> {
+async fn until(routes: &[&OpenPipeline], is_reached: impl Fn(&Checkpoint) -> bool) -> Result<()> {
     for route in routes {
         // The pipeline creates a missing destination, and says why one does not answer.
         while !matches!(progress_probe::inspect(route).await, Ok(Some(record)) if is_reached(&record.frontier()))
@@ -576,26 +621,7 @@ async fn until(routes: &[OpenPipeline], is_reached: impl Fn(&Checkpoint) -> bool
     Ok(())
 }
 
-/// Copies the missing objects. None is ever removed, so a failure loses nothing.
-async fn copy_objects(config: &Config) {
-    for pipeline in &config.object_pipelines {
-        let copied =
-            async { one_shot_commands::copy(&OpenObjectPipeline::open(config, pipeline)?).await };
-        match Box::pin(copied).await {
-            Ok(copied) => tracing::info!(
-                "copied {} objects from {} to {}",
-                copied.written,
-                pipeline.src,
-                pipeline.dst
-            ),
-            Err(error) => {
-                tracing::warn!(%error, "objects of {} are missing in {}", pipeline.src, pipeline.dst)
-            }
-        }
-    }
-}
-
-fn report(
+async fn report(
     config: &Config,
     slices: &[PipelineConfig],
     turns: &[ClusterFailback],
@@ -608,9 +634,11 @@ fn report(
     let turn = turns
         .iter()
         .find(|turn| turn.view.sites.name() == slices[0].cluster_name());
-    let since = turn
-        .and_then(|turn| turn.view.topology.timeline().fork())
-        .map(|fork| fork.began);
+    let since = turn.and_then(ClusterFailback::promotion);
+    let mut deleted = BTreeSet::new();
+    if let Some(since) = since.filter(|_| route.is_cluster()) {
+        deleted = Box::pin(find_deleted_keys(config, &slices[0], since)).await;
+    }
     let old_side = turn
         .filter(|_| slices[0].leader.is_none())
         .map(|turn| {
@@ -622,7 +650,7 @@ fn report(
         pipeline: TopicPartition::pipeline(&slices[0].name).to_owned(),
         reversed: slices[0].is_reversed(),
         partly_elsewhere: route.is_cluster() && !turn.is_some_and(ClusterFailback::is_copied_here),
-        lost: replaced_items::lost(&folders, since)?,
+        lost: replaced_items::lost(&folders, since, &deleted)?,
         old_side,
         from: route.source.place,
         to: route.sink.place,

@@ -12,6 +12,7 @@ use crate::pipeline::command_reports::{CheckResult, CloneReport, VerifyReport};
 use crate::pipeline::live_status::LiveStatus;
 use crate::pipeline::pipeline_status::PipelineStatus;
 use crate::pipeline::{clone_once, verify};
+use crate::recovery::restore_offer;
 use crate::state_dir::StateDir;
 
 /// How to compare both sides.
@@ -135,10 +136,13 @@ impl<'c> PipelineJob<'c> {
         match self.kind {
             PipelineRef::Rows(pipeline) => {
                 let view = Box::pin(status::of_pipeline(self.config, pipeline)).await?;
-                Box::pin(resume::name_backlog(self.config, pipeline, view)).await
+                let view = Box::pin(resume::name_backlog(self.config, pipeline, view)).await?;
+                Ok(Box::pin(restore_offer::add_to(self.config, pipeline.to_any(), view)).await)
             }
             PipelineRef::Backup(pipeline) => {
-                backup::backup_only_pipeline::status(self.config, &pipeline.name).await
+                let view =
+                    backup::backup_only_pipeline::status(self.config, &pipeline.name).await?;
+                Ok(Box::pin(restore_offer::add_to(self.config, pipeline.clone(), view)).await)
             }
             PipelineRef::Objects(pipeline) => {
                 one_shot_commands::status(&self.open(pipeline)?).await

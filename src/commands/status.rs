@@ -26,6 +26,7 @@ use crate::pipeline::protection_overview::ProtectionOverview;
 use crate::pipeline::status_reasons::StatusReasons;
 use crate::pipeline::{brake_hold, ca_pins, pipeline_builder, tamper_alarm};
 use crate::pipeline_ownership;
+use crate::recovery::gather::damage_of_primary;
 use crate::sites::observe::CommandEvidence;
 use crate::sites::write_guard::DestinationWritePermit;
 use crate::verdict::{self, PipelineSafeguards, ProtectionVerdict};
@@ -298,8 +299,12 @@ async fn standstill(route: &OpenPipeline) -> Option<PipelineStatus> {
         }
         // A second `promote` would name whatever has struck the primary since.
         Refusal::Primary(_, since) => {
+            let facts = CommandEvidence {
+                primary_damage: damage_of_primary(&view, None),
+                ..CommandEvidence::default()
+            };
             match view
-                .decide(LifecycleCommand::Promote { to: *to, at: None })
+                .decide_with(LifecycleCommand::Promote { to: *to, at: None }, facts)
                 .await
             {
                 Ok(_) => (

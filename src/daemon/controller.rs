@@ -177,6 +177,13 @@ impl DaemonController {
         }
         let mut next = stop.run_until_cancelled(self.plan(inquiry, None)).await;
         while let Some(plan) = next {
+            if stop
+                .run_until_cancelled(self.until_backups_are_borrowed(false))
+                .await
+                .is_none()
+            {
+                break;
+            }
             next = match Box::pin(self.term(&plan, stop)).await {
                 Ok(TermEnd::Next(next)) => Some(next),
                 Ok(TermEnd::Stopped) => None,
@@ -477,8 +484,22 @@ impl DaemonController {
         };
         tokio::select! {
             () = moved => TermEnd::Next(plan.clone()),
+            () = self.until_backups_are_borrowed(true) => {
+                tracing::info!("pausing while a command of this machine restores the cluster");
+                TermEnd::Next(plan.clone())
+            }
             () = command => TermEnd::Next(self.plan(PlanInquiryScope::Brief, Some(plan)).await),
             end = Box::pin(self.watch_pipelines(plan, running, failures)) => end,
+        }
+    }
+
+    /// Waits until a command has a pipeline that only fills a backup, or until none has.
+    async fn until_backups_are_borrowed(&self, are_borrowed: bool) {
+        while command_lock::folders_of_backups(&self.written)
+            .any(|folder| command_lock::is_held(&folder))
+            != are_borrowed
+        {
+            sleep(POLL).await;
         }
     }
 

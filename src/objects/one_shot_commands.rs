@@ -55,9 +55,17 @@ async fn copy_alone(route: &OpenObjectPipeline, task: ObjectSyncMode) -> Result<
 /// # Errors
 /// If an object could not be copied, or differs from its copy. All other objects are still copied.
 pub(crate) async fn copy(route: &OpenObjectPipeline) -> Result<CloneReport> {
+    copy_with(route, ObjectSyncMode::COPY).await
+}
+
+/// Like [`copy`], with a `mode` that writes.
+pub(crate) async fn copy_with(
+    route: &OpenObjectPipeline,
+    mode: ObjectSyncMode,
+) -> Result<CloneReport> {
     let name = route.pipeline.name.clone();
     let begun = Instant::now();
-    let tally = copy_alone(route, ObjectSyncMode::COPY).await?;
+    let tally = copy_alone(route, mode).await?;
     warnings(&tally)
         .iter()
         .for_each(|warning| tracing::warn!(pipeline = name, "{warning}"));
@@ -117,6 +125,7 @@ pub(crate) async fn verify(
             ObjectSyncMode {
                 writes: true,
                 contents,
+                since: None,
             },
         )
         .await?;
@@ -127,6 +136,7 @@ pub(crate) async fn verify(
                 ObjectSyncMode {
                     writes: true,
                     contents,
+                    since: None,
                 },
                 &mut repaired,
                 &|_| {},
@@ -145,6 +155,7 @@ pub(crate) async fn verify(
             ObjectSyncMode {
                 writes: false,
                 contents,
+                since: None,
             },
             &mut tally,
             &|_| {},

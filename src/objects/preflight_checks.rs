@@ -126,6 +126,7 @@ async fn cost(route: &OpenObjectPipeline) -> Result<Vec<CheckFinding>> {
         ObjectSyncMode {
             writes: false,
             contents: false,
+            since: None,
         },
         &mut tally,
         &|_| {},

@@ -36,13 +36,21 @@ impl CommandLock {
     /// # Errors
     /// Transient, if another command has one, or if the running process does not let go.
     pub(crate) async fn take(config: &Config) -> Result<Self> {
-        let limits = &config.timing.limits;
         let mut folders = BTreeSet::new();
         for pipeline in &config.pipelines {
             folders.extend(source_readers::folders(config, pipeline));
             folders.insert(StateDir::new(&config.state_dir, pipeline.cluster_name()));
         }
 
+        Self::take_folders(folders, &config.timing.limits).await
+    }
+
+    /// Like [`Self::take`], for the pipelines that only fill a backup.
+    pub(crate) async fn take_backups(config: &Config) -> Result<Self> {
+        Self::take_folders(folders_of_backups(config).collect(), &config.timing.limits).await
+    }
+
+    async fn take_folders(folders: BTreeSet<StateDir>, limits: &PeerTimeouts) -> Result<Self> {
         let mut files = Vec::new();
         for folder in &folders {
             folder.make()?;
@@ -79,6 +87,12 @@ impl CommandLock {
         }
         Ok(Self { _files: files })
     }
+}
+
+/// Returns the folders of the pipelines that only fill a backup. The controller pauses while a command has any of them.
+pub(crate) fn folders_of_backups(config: &Config) -> impl Iterator<Item = StateDir> {
+    let pipelines = config.backup_pipelines.iter();
+    pipelines.map(|pipeline| StateDir::new(&config.state_dir, &pipeline.name))
 }
 
 /// Keeps commands waiting until the result is dropped. Returns `None` if one has the cluster already.
@@ -120,7 +134,7 @@ fn stuck(folder: &StateDir) -> Error {
     ))
 }
 
-fn try_lock(folder: &StateDir, name: &str) -> Result<Option<File>> {
+pub(crate) fn try_lock(folder: &StateDir, name: &str) -> Result<Option<File>> {
     let file = folder.open(name)?;
     match file.try_lock() {
         Ok(()) => Ok(Some(file)),

@@ -62,6 +62,8 @@ pub(crate) struct OpenPipeline {
     pub whole_sink: Arc<dyn RowStore>,
     /// Whether the user lets driftless write under running auth servers.
     pub overwrites: bool,
+    /// Whether the user has confirmed that the auth servers of the destination are stopped.
+    are_servers_stopped: bool,
     /// Decode the items of the source and of the destination. Set only if they hold a cluster's state.
     pub codecs: Option<[Arc<dyn ItemCodec>; 2]>,
     /// Set if the source is a log whose events the sink must keep.
@@ -281,6 +283,7 @@ impl OpenPipeline {
             whole_source: None,
             whole_sink,
             overwrites: config.permissions.overwrite_live_cluster,
+            are_servers_stopped: config.permissions.servers_stopped,
             codecs,
             audit: None,
             append_only: None,
@@ -322,6 +325,13 @@ impl OpenPipeline {
             .transform(&(Arc::clone(&transform) as Arc<dyn RowTransform>));
         self.audit = Some(transform);
         Ok(())
+    }
+
+    /// Makes each scan of an audit log leave out the events from before `since`.
+    pub(crate) fn scan_events_since(&self, since: UnixMicros) {
+        if let Some(audit) = &self.audit {
+            audit.scan_since(since);
+        }
     }
 
     /// Whether the pipeline copies the state of a Teleport cluster.
@@ -436,6 +446,7 @@ impl OpenPipeline {
             pipeline: self.id.clone(),
             is_source_promoted: self.pipeline.direction.timeline != TimelineId::INITIAL
                 && self.whole_source.is_some(),
+            are_servers_stopped: self.are_servers_stopped,
             sink_items: items(&self.whole_sink, 1),
             source_items: self.whole_source.as_ref().and_then(|store| items(store, 0)),
             slice: self.pipeline.src.slice(),

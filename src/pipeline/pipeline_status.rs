@@ -95,6 +95,14 @@ impl std::fmt::Display for PipelineState {
     }
 }
 
+/// A restore in place of this site.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum RestoreOffer {
+    FromJournal(ConfiguredSite),
+    /// It needs the backup's identity.
+    FromBackup(ConfiguredSite),
+}
+
 /// The status of one pipeline at one moment.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct PipelineStatus {
@@ -107,6 +115,9 @@ pub struct PipelineStatus {
     /// The side that is the primary, while it has no replica. Only a running process reports it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lone_primary: Option<ConfiguredSite>,
+    /// The restore in place that would undo the damage. Only `status` looks for one.
+    #[serde(skip)]
+    pub(crate) restore_offer: Option<RestoreOffer>,
     /// Whether the destination equals a state that the source had, with nothing missing.
     pub consistent: bool,
     /// Whether the destination was consistent at its last write. If so, it holds the state that the source had at
@@ -288,6 +299,7 @@ impl From<&EngineStatus> for PipelineStatus {
                 _ => Some(crate::pipeline_ownership::host()),
             },
             lone_primary: None,
+            restore_offer: None,
             consistent: status.is_known_consistent(),
             was_consistent: has_been_consistent(status),
             complete: status.complete_in_all().and_then(commit_time),

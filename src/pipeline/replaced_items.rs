@@ -6,7 +6,7 @@
 //!
 //! The file is not encrypted. So if an item may hold credentials, the file has its key but not its value.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fs::File;
 use std::hash::{DefaultHasher, Hasher as _};
 use std::io::{BufRead as _, BufReader, Seek as _, SeekFrom, Write as _};
@@ -279,8 +279,12 @@ pub(crate) fn is_passing(key: &[u8]) -> bool {
 /// What a backend had before a failback or a rewind overwrote it. Heartbeats and logins are left out.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct OverwrittenItems {
-    /// The resources that the live backend lacks, as `kind/name`, locks first. They were lost, or deleted since.
+    /// The resources that the live backend lacks, as `kind/name`, locks first. They were lost, or deleted while no
+    /// history was kept.
     pub only_old: Vec<String>,
+    /// The resources that the live backend's history shows as deleted since the promotion.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub deleted_since: Vec<String>,
     /// The file that has them for `tctl create`.
     pub file: Option<PathBuf>,
     /// The resources themselves, in the same order.
@@ -298,18 +302,32 @@ pub struct OverwrittenItems {
 }
 
 /// Reads the items that the pipelines in `folders` have replaced `since` a promotion, and writes
-/// [`OverwrittenItems::file`].
+/// [`OverwrittenItems::file`]. That leaves out the items whose keys the live backend has `deleted`.
 ///
 /// # Errors
 /// If that file cannot be written.
-pub(crate) fn lost(folders: &[StateDir], since: Option<Timestamp>) -> Result<OverwrittenItems> {
+pub(crate) fn lost(
+    folders: &[StateDir],
+    since: Option<Timestamp>,
+    deleted: &BTreeSet<Vec<u8>>,
+) -> Result<OverwrittenItems> {
     let mut lines = Vec::new();
     for local in folders {
         let is_wanted = |line: &Value| line["at"].as_str().and_then(|at| at.parse().ok()) >= since;
         lines.extend(saved_lines(local)?.filter(is_wanted));
     }
 
-    let mut lost = OverwrittenItems::of_lines(lines);
+    let is_deleted = |line: &Value| {
+        line["removed"] == true
+            && line["key"]
+                .as_str()
+                .is_some_and(|key| deleted.contains(key.as_bytes()))
+    };
+    let (deleted, others): (Vec<_>, Vec<_>) = lines.into_iter().partition(is_deleted);
+    let mut lost = OverwrittenItems {
+        deleted_since: OverwrittenItems::of_lines(deleted).only_old,
+        ..OverwrittenItems::of_lines(others)
+    };
     if let Some(local) = folders.first() {
         lost.write_resources(local, OF_FAILBACK)?;
     }

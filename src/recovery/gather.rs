@@ -9,10 +9,14 @@ mod journal_states;
 pub(crate) mod replica_holds;
 mod succession;
 
+use crate::pipeline::replaced_items::is_passing;
 use driftless_backup::BackupEntryManifest;
 use driftless_core::error::{Error, Result};
+use driftless_core::model::DetectedDamage;
 use driftless_core::model::{BrakeHold, StoreItemCounts, commit_time};
+use driftless_core::model::{ChangeBatch, ChangeOp};
 use driftless_engine::session_plan;
+use driftless_journal::JournalReader;
 use driftless_lifecycle::recovery_point::{
     BackupAccess, BackupEvidence, Chosen, MachineMemory, Moment, MomentProof, NotChosen, Question,
     RecoveryCopy, RecoveryEvidence, RecoveryObstacle, RecoveryOverrides, RecoveryRefusal,
@@ -21,8 +25,9 @@ use driftless_lifecycle::recovery_point::{
 use driftless_lifecycle::{ConfiguredSite, TimelineName, TimelineSpan};
 use driftless_teleport::cluster_summary::derived_id;
 use jiff::Timestamp;
+use std::collections::BTreeSet;
 
-use crate::config::{AnyPipeline, BackupConfig, Config};
+use crate::config::{AnyPipeline, BackupConfig, Config, PipelineConfig};
 use crate::pipeline::progress_probe::answer_within;
 use crate::pipeline::source_readers::ReadOnlyJournal;
 use crate::pitr::journal_inspection::HistoryBound;
@@ -277,9 +282,21 @@ impl RecoveryGatherer {
             return LastGoodState::Unknown;
         }
 
-        let choosing =
-            self.choose_or_refuse(Wanted::LastGood, ANYWHERE, RecoveryOverrides::default());
-        let Ok(chosen) = choosing.await else {
+        // The hold of an interrupted rewind says nothing about the source.
+        let replica = self.evidence.replica.clone();
+        if let Witness::Known(replica) = &mut self.evidence.replica {
+            replica
+                .hold
+                .take_if(|hold| hold.damage == DetectedDamage::Rewind);
+        }
+        let chosen = self
+            .choose_or_refuse(Wanted::LastGood, ANYWHERE, RecoveryOverrides::default())
+            .await;
+        if replica != Witness::NotAsked {
+            self.evidence.replica = replica;
+        }
+
+        let Ok(chosen) = chosen else {
             return LastGoodState::Unknown;
         };
         match (&chosen.left_out, self.state_of(&chosen)) {
@@ -552,4 +569,29 @@ pub(crate) async fn find_damage_without_replica(
         (None, Some(error)) => Err(error),
         (found, _) => Ok(found),
     }
+}
+
+/// Returns the keys, other than those of heartbeats and logins, that the source of `pipeline` has deleted after `since`,
+/// as far as this machine's journal shows.
+pub(crate) async fn find_deleted_keys(
+    config: &Config,
+    pipeline: &PipelineConfig,
+    since: Timestamp,
+) -> BTreeSet<Vec<u8>> {
+    let gatherer =
+        RecoveryGatherer::new(config, JournalSelection::Own(pipeline.to_any()), None, None);
+    let Ok((_, log)) = gatherer.open_journal() else {
+        return BTreeSet::new();
+    };
+
+    let since = since.as_microsecond();
+    let open = move |disk, keys| JournalReader::at_time(disk, keys, since + 1);
+    let note = move |deleted: &mut BTreeSet<Vec<u8>>, batch: &ChangeBatch| {
+        let deletes = batch
+            .rows()
+            .filter(|row| row.op == ChangeOp::Delete && row.at > since && !is_passing(row.key));
+        deleted.extend(deletes.map(|row| row.key.to_vec()));
+    };
+    let read = log.fold(open, |_| true, BTreeSet::new(), note).await;
+    read.map(|(deleted, _unread)| deleted).unwrap_or_default()
 }

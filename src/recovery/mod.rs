@@ -9,4 +9,5 @@ pub(crate) mod execute;
 pub(crate) mod gather;
 pub(crate) mod outdated_replica;
 pub(crate) mod restore;
+pub(crate) mod restore_offer;
 pub(crate) mod rewind_review;

@@ -16,7 +16,7 @@ use super::{
     ConcernKind, CopyKind, PipelineSafeguards, ProtectionConcern, ProtectionLevel,
     ProtectionVerdict, RecoverableCopy, span,
 };
-use crate::pipeline::pipeline_status::{PipelineState, PipelineStatus};
+use crate::pipeline::pipeline_status::{PipelineState, PipelineStatus, RestoreOffer};
 use crate::pipeline::status_reasons::{StatusReasons, undo_command};
 
 /// LIMIT: seconds that the backup beside a replica may lack. It is shipped every ten.
@@ -320,10 +320,13 @@ impl PipelineVerdictInput<'_> {
             }
             _ => None,
         });
-        let mut choices = [
-            self.advise("Fail over", AdvisedCommand::PromoteBeforeDamage(None)),
-            self.advise("It was intentional", AdvisedCommand::Resume),
-        ];
+        let mut choices = vec![self.advise("Fail over", AdvisedCommand::PromoteBeforeDamage(None))];
+        choices.extend(
+            self.view
+                .restore_offer
+                .map(|offer| self.offer_restore(offer)),
+        );
+        choices.push(self.advise("It was intentional", AdvisedCommand::Resume));
 
         // The brake has tripped at the first sign. The changes that wait behind it show the whole event.
         let waiting = self.view.reasons.iter().flat_map(|reason| match reason {
@@ -554,9 +557,10 @@ impl PipelineVerdictInput<'_> {
             );
             let remedies = [
                 look(),
-                self.advise(
-                    "Restore it in place",
-                    AdvisedCommand::Restore(ConfiguredSite::Src, None),
+                self.offer_restore(
+                    self.view
+                        .restore_offer
+                        .unwrap_or(RestoreOffer::FromJournal(ConfiguredSite::Src)),
                 ),
                 self.advise("It was intentional", AdvisedCommand::Resume),
             ];
@@ -631,6 +635,18 @@ impl PipelineVerdictInput<'_> {
                 ..self.concern(ConcernKind::DrillFailed, what, again)
             }
         })
+    }
+
+    fn offer_restore(&self, offer: RestoreOffer) -> RemedyCommand {
+        let (site, identity) = match offer {
+            RestoreOffer::FromJournal(site) => (site, ""),
+            RestoreOffer::FromBackup(site) => (site, " --identity FILE"),
+        };
+        let command = AdvisedCommand::Restore(site, None);
+        RemedyCommand::new(
+            "Restore it in place",
+            format!("{command}{identity}{}", self.safeguards.selector),
+        )
     }
 
     /// Returns a remedy that changes this pipeline's cluster, and no other of the file.

@@ -51,6 +51,11 @@ pub trait DamagePolicy: Send + Sync {
         false
     }
 
+    /// Returns whether a put of the source leaves a value that is known to be readable. Some are neither that nor garbled.
+    fn is_readable(&self, _row: RowChange<'_>) -> bool {
+        false
+    }
+
     /// Returns the value of `row`, if it has one and the application may depend on that one item.
     fn vital_value(&self, _row: RowChange<'_>, _from_sink: bool) -> Option<Vec<u8>> {
         None

@@ -21,6 +21,10 @@ use jiff::Timestamp;
 /// The time within which deletions add up, in microseconds of commit time: five minutes.
 pub const WINDOW: UnixMicros = 300 * SECOND;
 const SECOND: UnixMicros = 1_000_000;
+/// LIMIT: the longest pause between two overwrites of one burst.
+const OVERWRITE_PAUSE: UnixMicros = SECOND;
+/// LIMIT: the same for deletions, unless the damage itself is slower.
+const DELETION_PAUSE: UnixMicros = 2 * SECOND;
 /// LIMIT: keys that the census has of one class; they take 150 KiB. Of a larger class it has a uniform sample, whose
 /// standard error at a threshold of 20 % is at most half a percentage point.
 const SAMPLE: usize = 14_000;
@@ -184,21 +188,35 @@ impl ItemClassCount {
         (*peak > self.keys.len()).then(|| (*since, self.items(peak - self.keys.len())))
     }
 
+    /// Like [`Self::decline`], but without a first deletion that stands alone: that of one item, followed by a pause which
+    /// is longer than all the rest.
+    fn decline_without_stray(&self, now: UnixMicros) -> Option<(UnixMicros, u64)> {
+        let (since, lost) = self.decline(now)?;
+        let next = self
+            .peaks
+            .iter()
+            .find(|(then, peak)| *then > since && *peak > self.keys.len());
+        let rest = next.map(|(then, peak)| (*then, self.items(peak - self.keys.len())));
+        let (rest_since, rest_lost) = rest.unwrap_or((now, 0));
+
+        let is_stray = lost - rest_lost == self.items(1)
+            && rest_since - since > DELETION_PAUSE.max(now - rest_since);
+        if is_stray { rest } else { Some((since, lost)) }
+    }
+
     fn items(&self, sampled: usize) -> u64 {
         (sampled as u64) << self.level
     }
 }
 
-/// When something has happened within the last [`WINDOW`]: each second, with the first time in it.
+/// When something has happened within the last [`WINDOW`]: each second, with the first and the last time in it.
 #[derive(Clone, Default)]
-struct SlidingWindowCounter(BTreeMap<i64, UnixMicros>);
+struct SlidingWindowCounter(BTreeMap<i64, (UnixMicros, UnixMicros)>);
 
 impl SlidingWindowCounter {
     fn note(&mut self, at: UnixMicros) {
-        self.0
-            .entry(at / SECOND)
-            .and_modify(|first| *first = at.min(*first))
-            .or_insert(at);
+        let (first, last) = self.0.entry(at / SECOND).or_insert((at, at));
+        (*first, *last) = (at.min(*first), at.max(*last));
         while let Some(oldest) = self
             .0
             .first_entry()
@@ -209,10 +227,20 @@ impl SlidingWindowCounter {
     }
 
     fn first(&self, now: UnixMicros) -> Option<UnixMicros> {
-        self.0
-            .range((now - WINDOW) / SECOND..)
-            .next()
-            .map(|(_, first)| *first)
+        let mut seconds = self.0.range((now - WINDOW) / SECOND..);
+        seconds.next().map(|(_, (first, _))| *first)
+    }
+
+    /// Returns the beginning of the burst that leads up to the time `at`. A longer `pause` ends a burst.
+    fn start_of_burst(&self, at: UnixMicros, pause: UnixMicros) -> UnixMicros {
+        let mut start = at;
+        for (first, last) in self.0.range(..=at / SECOND).rev().map(|(_, times)| times) {
+            if start - last > pause {
+                break;
+            }
+            start = start.min(*first);
+        }
+        start
     }
 }
 
@@ -264,8 +292,12 @@ pub struct DamageBrake {
     struck_vital: VitalItems,
     /// The classes of the counted ones.
     struck_classes: BTreeSet<String>,
-    /// Overwrites of items without expiry. The others are overwritten all the time.
-    overwrites: SlidingWindowCounter,
+    /// Overwrites and deletions of items without expiry. The others change all the time.
+    overwrites_and_losses: SlidingWindowCounter,
+    /// Those of them that have left no value which is known to be readable.
+    losses: SlidingWindowCounter,
+    /// The deletions among them.
+    deletions: SlidingWindowCounter,
     /// Overwrites that have left a resource unreadable.
     garbled: SlidingWindowCounter,
     /// For each partition within a transaction, the time of its first change.
@@ -291,7 +323,9 @@ impl DamageBrake {
             vital: VitalItems::new(),
             struck_vital: VitalItems::new(),
             struck_classes: BTreeSet::new(),
-            overwrites: SlidingWindowCounter::default(),
+            overwrites_and_losses: SlidingWindowCounter::default(),
+            losses: SlidingWindowCounter::default(),
+            deletions: SlidingWindowCounter::default(),
             garbled: SlidingWindowCounter::default(),
             open_since: BTreeMap::new(),
             long_transactions: LongTransactions::default(),
@@ -336,23 +370,7 @@ impl DamageBrake {
             let Some(damage) = damages.first().filter(|_| is_judged) else {
                 continue;
             };
-            // A wipe that goes key by key has already passed through other classes.
-            let classes = self.counted.0.values().chain(self.uncounted.0.values());
-            let declines = classes.filter_map(|class| class.decline(at));
-            // So has an overwrite of everything. Its first writes look like any others, so none of them is trusted.
-            let is_overwrite = matches!(row.op, ChangeOp::Put | ChangeOp::Patch)
-                && (matches!(damage, DetectedDamage::Source(_))
-                    || self.rules.policy.is_garbled(row));
-            let overwrites = self
-                .overwrites
-                .first(at)
-                .filter(|_| is_overwrite)
-                .into_iter()
-                .chain(self.garbled.first(at));
-            let onset = declines
-                .map(|(since, _)| since)
-                .chain(overwrites)
-                .fold(at, UnixMicros::min);
+            let onset = self.find_onset(row, damage, at);
             let began = self.long_transactions.start_of(onset);
             let through = reach(batch);
             batch.truncate_before(
@@ -377,6 +395,48 @@ impl DamageBrake {
             self.open_since.insert(batch.partition.clone(), since);
         }
         None
+    }
+
+    /// Returns the time of the first change that belongs to the `damage`, which `row` has revealed at the time `at`.
+    fn find_onset(
+        &self,
+        row: RowChange<'_>,
+        damage: &DetectedDamage,
+        at: UnixMicros,
+    ) -> UnixMicros {
+        // No garbled value is a good change, however long before it was written.
+        let first_garbled = self.garbled.first(at).map_or(at, |first| first.min(at));
+
+        let is_write = matches!(row.op, ChangeOp::Put | ChangeOp::Patch);
+        if is_write && self.rules.policy.is_garbled(row) {
+            // The damage has garbled, so a readable edit is no part of it.
+            self.losses.start_of_burst(first_garbled, OVERWRITE_PAUSE)
+        } else if is_write && matches!(damage, DetectedDamage::Source(_)) {
+            // Another cluster's items look like any others. Only a pause tells them from the good changes.
+            self.overwrites_and_losses
+                .start_of_burst(first_garbled, OVERWRITE_PAUSE)
+        } else {
+            self.find_onset_of_deletions(at).min(first_garbled)
+        }
+    }
+
+    /// Deletions add up, and a wipe that goes key by key has already passed through other classes. But most clusters
+    /// delete something every few minutes, so a class that has lost little counts only with the burst of the damage.
+    fn find_onset_of_deletions(&self, at: UnixMicros) -> UnixMicros {
+        let percent = u64::from(self.rules.threshold.percent);
+        let mut onset = at;
+        let mut pause = DELETION_PAUSE;
+        for class in self.counted.0.values().chain(self.uncounted.0.values()) {
+            let left = class.items(class.keys.len());
+            let has_lost_much = class
+                .decline(at)
+                .is_some_and(|(_, lost)| lost * 100 >= (lost + left) * percent);
+            if has_lost_much && let Some((since, lost)) = class.decline_without_stray(at) {
+                onset = onset.min(since);
+                pause = pause.max(3 * (at - since) / lost.cast_signed());
+            }
+        }
+        self.deletions.start_of_burst(onset, pause)
     }
 
     /// Adds to `backlog` all damage that the changes of `batch` after the position `from` do.
@@ -407,7 +467,9 @@ impl DamageBrake {
             .chain(self.uncounted.0.values_mut());
         classes.for_each(|class| class.peaks.clear());
 
-        self.overwrites = SlidingWindowCounter::default();
+        self.overwrites_and_losses = SlidingWindowCounter::default();
+        self.losses = SlidingWindowCounter::default();
+        self.deletions = SlidingWindowCounter::default();
         self.garbled = SlidingWindowCounter::default();
     }
 
@@ -524,11 +586,19 @@ impl DamageBrake {
             // Commit times may be rounded down to a second.
             let is_repeated = Some(at + SECOND) <= self.complete;
             if overwrites && !is_repeated {
-                self.overwrites.note(at);
+                self.overwrites_and_losses.note(at);
+                if !self.rules.policy.is_readable(row) {
+                    self.losses.note(at);
+                }
             }
             if (overwrites || is_void) && self.rules.policy.is_garbled(row) {
                 self.garbled.note(at);
             }
+        }
+        if let Some(at) = at.filter(|_| deletes) {
+            self.overwrites_and_losses.note(at);
+            self.losses.note(at);
+            self.deletions.note(at);
         }
         (deletes, damages)
     }

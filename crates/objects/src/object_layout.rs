@@ -40,7 +40,7 @@ impl ObjectLayout {
             Self::Recordings => false,
             Self::Backup => matches!(
                 name.split('/').next(),
-                Some("log" | "snapshots" | "branches" | "horizons")
+                Some("log" | "snapshots" | "branches" | "horizons" | "heartbeats")
             ),
             Self::Athena | Self::Raw => name.split('/').next() != Some(UNFINISHED),
         }

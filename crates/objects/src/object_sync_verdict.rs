@@ -27,6 +27,8 @@ pub struct ObjectSyncMode {
     pub writes: bool,
     /// Whether it reads all bytes of objects that both sides have.
     pub contents: bool,
+    /// If set, it skips the objects that were last written before this time.
+    pub since: Option<Timestamp>,
 }
 
 impl ObjectSyncMode {
@@ -34,6 +36,7 @@ impl ObjectSyncMode {
     pub const COPY: Self = Self {
         writes: true,
         contents: false,
+        since: None,
     };
 }
 

@@ -156,7 +156,9 @@ pub async fn pass(
                     continue;
                 };
                 let before = std::mem::replace(&mut last, object.name.clone());
-                if let Some(verdict) = copier.judge(&object, copy.as_ref(), task, now) {
+                if object.modified.is_some() && object.modified < task.since {
+                    tally.add(&object, Ok(ObjectSyncVerdict::Present));
+                } else if let Some(verdict) = copier.judge(&object, copy.as_ref(), task, now) {
                     tally.add(&object, Ok(verdict));
                 } else {
                     let copier = Arc::clone(copier);

@@ -45,11 +45,15 @@ impl SqliteStore {
     }
 
     /// Returns the reader of the file; `None` if the file of a sink is missing. Looks for the file again if it did not
-    /// exist when the store was opened.
+    /// exist when the store was opened, or if it has been removed since.
     fn reader(&self) -> Result<Option<Arc<SqliteFileReader>>> {
         match &self.reader {
-            Some(reader) => Ok(Some(Arc::clone(reader))),
-            None => Ok(locate(&self.options, self.role)?.map(Arc::new)),
+            Some(reader)
+                if self.role == SqlitePipelineSide::Source || self.options.file().exists() =>
+            {
+                Ok(Some(Arc::clone(reader)))
+            }
+            _ => Ok(locate(&self.options, self.role)?.map(Arc::new)),
         }
     }
 

@@ -110,6 +110,10 @@ impl DamagePolicy for ClusterDamagePolicy {
         resource_name::is_garbled(row, &*self.source)
     }
 
+    fn is_readable(&self, row: RowChange<'_>) -> bool {
+        matches!(self.source.value(row), Ok(Some(value)) if resource_name::is_json_object(&value))
+    }
+
     fn vital_value(&self, row: RowChange<'_>, from_sink: bool) -> Option<Vec<u8>> {
         vital_items::is_vital(row.key)
             .then(|| Some(self.side(from_sink).value(row).ok()??.into_owned()))?

@@ -140,6 +140,8 @@ pub struct GuardedStore {
     pub pipeline: PipelineId,
     /// Whether a promotion or a restore has moved the cluster to the source.
     pub is_source_promoted: bool,
+    /// Whether the user has confirmed that the destination's servers are stopped. Only a later heartbeat shows one then.
+    pub are_servers_stopped: bool,
     /// The destination's items; `None` if it holds no cluster, or if auth servers may use it meanwhile.
     pub sink_items: Option<ClusterStore>,
     /// The source's items; `None` without `sink_items`, and for a past state from a journal.
@@ -293,6 +295,13 @@ impl RunningClusterDetector {
     /// live heartbeat that the guard has not seen at the source.
     async fn refuse_live(&self, range: &OnceLock<ScanRange>) -> Result<()> {
         let there = read(self.watched.sink_items.as_ref(), range).await?;
+        if self.watched.are_servers_stopped && self.seen().before.is_none() {
+            let mut seen = self.seen();
+            there
+                .iter()
+                .for_each(|heartbeat| seen.learn(&heartbeat.server, heartbeat.until));
+        }
+
         let now = AgreedTime::now().earliest;
         let suspect = || {
             let seen = self.seen();

@@ -72,12 +72,15 @@ pub fn name(key: &[u8], with_secrets: bool) -> String {
     }
 }
 
+pub(crate) fn is_json_object(value: &[u8]) -> bool {
+    matches!(value.trim_ascii(), [b'{', .., b'}'])
+}
+
 /// Returns whether `row` has the key of a resource, but a value that is no JSON object, as after an encryption.
 pub(crate) fn is_garbled(row: RowChange<'_>, bodies: &dyn ItemBodyEditor) -> bool {
-    let is_object = |value: &[u8]| matches!(value.trim_ascii(), [b'{', .., b'}']);
     !bodies
         .value(row)
-        .is_ok_and(|value| value.as_deref().is_none_or(is_object))
+        .is_ok_and(|value| value.as_deref().is_none_or(is_json_object))
         && resource_at(row.key).is_some()
 }
 

@@ -104,6 +104,9 @@ pub(crate) struct FailbackArgs {
     /// is gone
     #[arg(long)]
     pub replace_copy: bool,
+    /// Confirm that the old backend's auth servers are stopped, so that their last heartbeats need not expire first
+    #[arg(long)]
+    pub servers_stopped: bool,
     /// Only print the IAM policies for both directions; connects to nothing
     #[arg(long)]
     pub print_iam: bool,

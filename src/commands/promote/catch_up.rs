@@ -39,7 +39,7 @@ const POLL: Duration = Duration::from_millis(50);
 const LAST: &str = "the last changes to arrive in the replica";
 
 /// What a copy must have before it may be promoted.
-pub(super) enum PromotionCatchUpGoal {
+pub(crate) enum PromotionCatchUpGoal {
     /// All changes that the source had at this time.
     Head(UnixMicros),
     /// Everything up to this position, where the journal ends.
@@ -522,7 +522,7 @@ pub(super) fn left_out_warning(verified: &VerifyReport) -> Option<String> {
 }
 
 /// Waits until `goal` is reached.
-pub(super) async fn wait_for_goal(
+pub(crate) async fn wait_for_goal(
     route: &OpenPipeline,
     shared: &LiveStatus,
     goal: &PromotionCatchUpGoal,

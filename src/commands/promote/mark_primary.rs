@@ -203,6 +203,8 @@ impl PlanSteps for RecordSteps<'_> {
     async fn release(&mut self, _: ConfiguredSite) -> Result<()> {
         let is_follower = self.replica.is_follower();
         let receipt = &mut self.replica.receipt;
+        // A failback fetches the audit events after it.
+        let keeps_checkpoint = is_follower && !self.replica.has_topic;
         for ClaimedPipeline {
             route,
             owner,
@@ -213,7 +215,14 @@ impl PlanSteps for RecordSteps<'_> {
             receipt
                 .warnings
                 .extend(drop_slot(self.config, route, !receipt.source_used).await);
-            match release(&route.sink, &route.id, owner, fenced.take()).await {
+            let released = if !keeps_checkpoint {
+                release(&route.sink, &route.id, owner, fenced.take()).await
+            } else if fenced.is_none() {
+                fence(&route.sink, &route.id, owner, None).await.map(drop)
+            } else {
+                Ok(())
+            };
+            match released {
                 Err(error) if is_follower => receipt.warn(error.to_string()),
                 released => released?,
             }

@@ -119,10 +119,15 @@ pub(crate) fn after_restore(cluster: &RestoredCluster) -> Vec<OperatorStep> {
         contents, places, ..
     } = cluster;
     let remove_proc = remove_proc_in(places.data_dir.as_deref().and_then(Path::to_str));
-    let mut all = vec![step(
-        "If an auth server was started on the wiped or replaced backend, remove `proc` in its `data_dir`:",
-        [remove_proc.clone()],
-    )];
+    let is_copy = cluster.role == RestoredBackendRole::Copy;
+    let may_have_proc = places.data_dir.as_ref().map_or(!is_copy, |folder| folder.join("proc").exists());
+    let mut all = Vec::new();
+    if may_have_proc {
+        all.push(step(
+            "If an auth server was started on the wiped or replaced backend, remove `proc` in its `data_dir`:",
+            [remove_proc.clone()],
+        ));
+    }
 
     all.push(match &places.teleport_config {
         Some(file) => step(
@@ -132,6 +137,7 @@ pub(crate) fn after_restore(cluster: &RestoredCluster) -> Vec<OperatorStep> {
                 shell_word(&file.display().to_string())
             )],
         ),
+        None if cluster.keeps_address => step("Start the auth servers, and then the proxies.", []),
         None => step(
             "Start the auth servers with this backend in `storage:`, and then the proxies.",
             [],
@@ -140,7 +146,7 @@ pub(crate) fn after_restore(cluster: &RestoredCluster) -> Vec<OperatorStep> {
     let host = contents.own().find(|one| one.kind == "host");
     all.extend(host.and_then(|host| rotation(host, Some(remove_proc))));
 
-    if !cluster.keeps_address {
+    if !cluster.keeps_address && !is_copy {
         all.push(step(DNS, []));
     }
     if !cluster.has_heartbeats {
@@ -174,6 +180,7 @@ fn protect_again(cluster: &RestoredCluster) -> Vec<OperatorStep> {
             all.push(step(what, [command("failback")]));
             all
         }
+        RestoredBackendRole::Alone if cluster.keeps_address => vec![step("If driftless does not run, start it. A running one continues by itself.", [])],
         RestoredBackendRole::Alone => vec![step("Back it up again:", [start])],
         RestoredBackendRole::Copy if file.is_some() => vec![step(
             "This is a copy, so a later restore will ignore its backups. If it is production now, say so, and back it up:",

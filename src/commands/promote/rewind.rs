@@ -83,8 +83,9 @@ impl PreparedRewindState {
         };
         let bound = HistoryBound::Time(at.as_microsecond());
         let status = LiveStatus::new(&fill.name);
+        let confined = folder.confine(config);
         let restoring = Box::pin(restore(
-            config,
+            &confined,
             &fill,
             &log,
             &bound,
@@ -114,15 +115,14 @@ impl PreparedRewindState {
         let keeps_foreign = record.as_ref().is_some_and(|one| one.foreign)
             && !(fill.prune || config.permissions.prune);
         let scratch = scratch_route(config, &fill)?;
-        let last_good = if chosen
-            .left_out
-            .as_ref()
-            .is_some_and(|hold| hold.before == Some(at))
-        {
-            LastGoodState::Reviewed(Some(at))
-        } else {
-            Box::pin(gatherer.find_last_good_state(Some(at))).await
-        };
+        let last_good =
+            if chosen.left_out.as_ref().is_some_and(|hold| {
+                hold.before == Some(at) && hold.damage != DetectedDamage::Rewind
+            }) {
+                LastGoodState::Reviewed(Some(at))
+            } else {
+                Box::pin(gatherer.find_last_good_state(Some(at))).await
+            };
         let mut newest = None;
         if chosen.from == RecoveryCopy::Backup {
             newest = Some(Box::pin(gatherer.open_end_of(chosen.from)).await);

@@ -118,14 +118,21 @@ impl RecoveryGatherer {
             .download(window, RestoreWindowTolerance::Nearest)
             .await?;
 
-        // Commit times may be rounded down to a second.
         let hold = self
             .evidence
             .backup
             .known()
             .and_then(|backup| backup.hold.as_ref());
         let limit = at.or(hold.map(|hold| hold.since));
-        if limit.is_some_and(|limit| download.earliest.as_second() > limit.as_second() + 1) {
+        let is_too_late = |limit: Timestamp| {
+            if hold.is_some_and(|hold| hold.before == at) {
+                // The backup's own stream has shown that damage, with a time that may be rounded down to a second.
+                download.earliest.as_second() > limit.as_second() + 1
+            } else {
+                download.earliest > limit
+            }
+        };
+        if limit.is_some_and(is_too_late) {
             let first = download.earliest;
             let cause = hold.map_or("the source was damaged".to_owned(), |hold| hold.cause());
             let failure = Error::corrupt(format!(

@@ -150,9 +150,11 @@ impl RecoveryGatherer {
         };
 
         let last = time.min(Timestamp::now()).as_microsecond();
-        let earlier = last_proven_time(&self.config, &reader, last)
-            .await
-            .unwrap_or_default();
+        let mut earlier = last_proven_time(&self.config, &reader, last).await.unwrap_or_default();
+        // That may lie before the journal's first snapshot.
+        if let Some(time) = earlier && point_at(&log, time.as_microsecond()).await?.is_none() {
+            earlier = None;
+        }
         Ok(MomentLookup {
             proof: MomentProof::Missing {
                 earlier: earlier.filter(|earlier| *earlier < time),

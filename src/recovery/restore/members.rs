@@ -326,7 +326,7 @@ pub(super) async fn refuse_missing_parts(
         };
         // A store or a bucket that does not answer must not block the recovery of the state.
         if let Ok(true) = answer_within(config.timing.limits.answer, Box::pin(is_lost)).await {
-            missing.push(format!("everything of pipeline {}", member.name()));
+            missing.push(format!("the contents of `{}`", member.name()));
         }
     }
 

@@ -29,7 +29,7 @@ use super::review::RestoreSource;
 use crate::backup;
 use crate::backup::installation_identity::{mark_as_production, refuse_live_production};
 use crate::config::{AnyPipeline, BackupConfig, Config, PipelineConfig};
-use crate::pipeline::command_lock::CommandLock;
+use crate::pipeline::command_lock::{CommandLock, own};
 use crate::pipeline::live_status::LiveStatus;
 use crate::pipeline::open_pipeline::OpenPipeline;
 use crate::pipeline::scratch_folder::ScratchFolder;
@@ -289,8 +289,9 @@ impl<'c> SiteRestore<'c> {
 
         let state = &source.state;
         let options = RestoreWriteOptions::default();
+        let confined = folder.confine(config);
         let reading = restore(
-            config,
+            &confined,
             &fill,
             &state.log,
             &state.at,
@@ -409,8 +410,6 @@ impl<'c> SiteRestore<'c> {
             if let Some(database) = route.sink.database.as_ref().filter(|_| !request.dry_run) {
                 database.create().await?;
             }
-            // Its backup would get a half-written state, so this is refused before the long part.
-            drop(self.own_backup_pipeline()?);
         }
 
         let replaces = self.admit(&route).await?;
@@ -473,28 +472,20 @@ impl<'c> SiteRestore<'c> {
     /// Keeps this machine's `run` from the cluster, until the result is dropped.
     async fn make_way(&self) -> Result<(CommandLock, Option<PipelineOwnership>)> {
         let name = &self.pipeline.name;
-        let members = self
-            .config
-            .all_pipelines()
-            .filter(|one| one.cluster_name() == name);
-        let cluster = Config {
-            pipelines: members.cloned().collect(),
-            ..self.config.clone()
-        };
-
-        let lock = CommandLock::take(&cluster).await?;
+        let mut cluster = self.config.clone();
         if self.has_peer() {
-            return Ok((lock, None));
+            let members = self
+                .config
+                .all_pipelines()
+                .filter(|one| one.cluster_name() == name);
+            cluster.pipelines = members.cloned().collect();
+            return Ok((CommandLock::take(&cluster).await?, None));
         }
-        Ok((lock, Some(self.own_backup_pipeline()?)))
-    }
 
-    fn own_backup_pipeline(&self) -> Result<PipelineOwnership> {
-        let local = StateDir::new(&self.config.state_dir, &self.pipeline.name);
-        pipeline_ownership::acquire(&local)?.ok_or_else(|| {
-            let why = "its backup would get a half-written state; stop `driftless run`, and start it again afterwards";
-            self.refusal(why.to_owned())
-        })
+        cluster.backup_pipelines.retain(|one| one.name == *name);
+        let lock = CommandLock::take_backups(&cluster).await?;
+        let local = StateDir::new(&self.config.state_dir, name);
+        Ok((lock, Some(own(&local, &self.config.timing.limits).await?)))
     }
 
     /// Returns the backup that the restored cluster will add to.

@@ -67,3 +67,34 @@ fn a_cluster_of_many_tokens_is_compared_and_set_back() {
     let replica = RouteSide::sqlite(&site.folder().join("replica"), None);
     assert_eq!(replica.keys("/tokens/many-").len(), 70_000);
 }
+
+#[test]
+#[ignore = "make test-long"]
+fn a_million_items_go_back_within_the_memory_limit() {
+    /// The default of `memory`.
+    const LIMIT_MIB: u64 = 256;
+    const MEASURE: &str = "import resource, subprocess, sys; code = subprocess.call(sys.argv[1:]); \
+        print(resource.getrusage(resource.RUSAGE_CHILDREN).ru_maxrss >> 10, file=sys.stderr); sys.exit(code)";
+
+    let mut case = BackupFixture::new("million", "sqlite", None, "");
+    fill(&case, "'/web/users/many-' || n || '/params'", 400_000, 200);
+    fill(&case, "'/roles/many-' || n || '/params'", 200_000, 200);
+    fill(&case, "'/tokens/many-' || n", 400_000, 200);
+    let at = case.back_up();
+    case.source.unset("/roles/dev/params");
+    case.back_up();
+
+    case.site
+        .start_within(["python3", "-c", MEASURE].map(String::from).into());
+    let (restored, copy) = case.restore(&["--at", &at]);
+    assert_says(&restored, 0, &["role/dev"]);
+    assert_eq!(copy.keys("/roles/").len(), 200_002);
+    let undo = case.read("show", &["--changed", "--at", &at]);
+    assert_says(&undo, 0, &["logins"]);
+
+    for (command, done) in [("restore", restored), ("show", undo)] {
+        let peak_mib: u64 = done.stderr.lines().last().unwrap().parse().unwrap();
+        println!("{command}: {peak_mib} MiB");
+        assert!(peak_mib <= LIMIT_MIB, "{command} took {peak_mib} MiB");
+    }
+}

@@ -497,11 +497,9 @@ fn a_killed_restore_continues_although_the_backup_has_grown() {
     case.site.done("backup", &[]);
     assert_says(
         &case.site.run("restore", &options),
-        2,
-        &[&format!("`restore --at {at}` is not finished")],
+        0,
+        &[&format!("restored the state at {at}")],
     );
-    case.site
-        .done("restore", &[&options[..], &["--at", &at]].concat());
     case.source.assert_in(&RouteSide::sqlite(&folder, None));
 }
 

@@ -261,8 +261,8 @@ fn damage_that_may_be_older_than_the_backup_is_undone_back_to_its_first_state() 
     let running = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
 
-    // No overwrite of the last minutes is trusted.
-    case.source.set("/roles/access/params", ROLE);
+    // The damage begins before the backup does.
+    case.source.set(&user(0), "garbage");
     site.until_caught_up(PATIENCE);
     site.configure(&case.yaml);
     case.back_up();
@@ -572,7 +572,7 @@ fn resume_reaches_the_backup_without_a_process() {
 
 #[test]
 #[ignore = "make test-long"]
-fn the_path_of_a_silent_production_is_refused_on_another_host() {
+fn the_path_of_a_silent_production_is_only_a_copy_on_another_host() {
     let mut case = BackupFixture::new("namesake", "sqlite", None, "");
     case.back_up();
     let good = case.source.dump(now_us());
@@ -595,12 +595,15 @@ fn the_path_of_a_silent_production_is_refused_on_another_host() {
         &format!("sqlite://{}/namesake", case.site.folder().display()),
         "--servers-stopped",
     ];
-    assert_says(
-        &case.read("restore", &options[..2]),
-        2,
-        &["For a rehearsal"],
+    assert_says(&case.read("restore", &options[..2]), 0, &["This is a copy"]);
+    sh(&case.site, "rm -r namesake");
+    let declared = case.read("restore", &options);
+    assert_says(&declared, 0, &[]);
+    assert!(
+        !declared.stdout.contains("This is a copy"),
+        "{}",
+        declared.stdout
     );
-    assert_says(&case.read("restore", &options), 0, &[]);
     assert_same(&good, &case.source.dump(now_us()));
 }
 
@@ -656,14 +659,14 @@ fn damage_that_begins_between_two_pods_leads_to_the_last_state_of_the_first() {
     let good = case.source.dump(now_us());
 
     sh(site, "rm -r state");
-    case.source.unset(&user(0));
+    (0..2).for_each(|n| case.source.unset(&user(n)));
     let _running = case.start();
     site.until_caught_up(PATIENCE);
-    (1..12).for_each(|n| case.source.unset(&user(n)));
+    (2..12).for_each(|n| case.source.unset(&user(n)));
     held(site);
 
     let refused = site.run("promote", &["--source-lost", "-i", "identity"]);
-    assert_says(&refused, 2, &["the backup's last state"]);
+    assert_says(&refused, 2, &["For the last state before it"]);
     let at = advised_time(&refused);
     site.done("promote", &["--at", at, "-i", "identity"]);
     assert_same(

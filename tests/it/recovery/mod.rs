@@ -3,9 +3,12 @@
 mod auto_scaling;
 mod drill;
 mod failback;
+mod failback_late_data;
 mod failover_under_load;
 mod history;
+mod last_good_state;
 mod lifecycle;
+mod obstacles;
 mod planned_failover;
 mod promote;
 mod promoted_store;

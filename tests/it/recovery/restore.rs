@@ -357,7 +357,7 @@ fn the_journal_and_the_status_of_another_source_are_refused() {
     let now = rfc3339(now_us());
     for command in [
         "restore",
-        "restore --to postgresql://localhost:1/none",
+        "restore --to sqlite:///none/backend",
         "promote --dry-run",
         "show role",
     ] {

@@ -35,6 +35,10 @@ impl DamagePolicy for TestPolicy {
         row.body == b"garbled"
     }
 
+    fn is_readable(&self, row: RowChange<'_>) -> bool {
+        row.body == b"new"
+    }
+
     fn vital_value(&self, row: RowChange<'_>, _: bool) -> Option<Vec<u8>> {
         (row.key.starts_with(b"authority") && row.body != b"unknown").then(|| row.body.to_vec())
     }
@@ -320,8 +324,8 @@ fn an_item_that_no_longer_counts_is_not_lost() {
     assert_eq!(damage(&changes), Some(lost("roles", 4, 15)));
 
     let last = [
-        delete("users/0", 10),
-        put("users/1", "derived", 10),
+        deletes("roles", 0..3, 10),
+        puts("roles", 3..10, "derived"),
         delete("authority", 20),
     ];
     assert_eq!(began(&mut brake(), &last), 10);
@@ -415,37 +419,52 @@ fn a_hold_cuts_the_batch_before_the_first_deletion_of_the_damage() {
 }
 
 #[test]
-fn the_damage_begins_when_a_class_has_last_had_its_largest_size() {
-    let back_again = [delete("nodes/0", 900), put("nodes/0", "derived", 901)].concat();
-    assert_eq!(
-        began(
-            &mut brake(),
-            &[back_again.clone(), delete("authority", 1000)]
+fn deletions_begin_with_their_burst_or_with_a_class_that_has_lost_much() {
+    let wipe = delete("authority", 1000);
+    let slowly = |class: &str, seconds: &[i64]| {
+        let each = seconds.iter().enumerate();
+        each.flat_map(|(n, second)| delete(&format!("{class}/{n}"), *second))
+            .collect::<Vec<_>>()
+    };
+    for (changes, expected) in [
+        // What has come back is no part of the damage.
+        (
+            vec![
+                delete("nodes/0", 900),
+                put("nodes/0", "derived", 901),
+                wipe.clone(),
+            ],
+            1000,
         ),
-        1000
-    );
-    assert_eq!(
-        began(
-            &mut brake(),
-            &[
-                back_again,
-                delete("nodes/1", 950),
-                delete("authority", 1000)
-            ]
+        (vec![delete("nodes/0", 998), wipe.clone()], 998),
+        // Nor is ordinary work, in another class or in the same.
+        (vec![delete("nodes/0", 950), wipe.clone()], 1000),
+        (vec![slowly("roles", &[800, 900]), wipe.clone()], 1000),
+        (
+            vec![delete("nodes/0", 950), deletes("roles", 0..9, 1000)],
+            1000,
         ),
-        950
-    );
-    assert_eq!(
-        began(
-            &mut brake(),
-            &[
-                delete("nodes/0", 700),
-                delete("nodes/1", 1000),
-                delete("authority", 1000)
-            ]
+        (
+            vec![delete("roles/19", 950), deletes("roles", 0..9, 1000)],
+            1000,
         ),
-        700
-    );
+        // Slow damage is undone from its first deletion on.
+        (vec![slowly("roles", &[800, 850, 900, 950, 1000])], 800),
+        (
+            vec![deletes("roles", 0..2, 800), deletes("roles", 2..9, 1000)],
+            800,
+        ),
+        (
+            vec![
+                delete("nodes/0", 950),
+                slowly("roles", &[960, 970, 980, 990]),
+                wipe.clone(),
+            ],
+            950,
+        ),
+    ] {
+        assert_eq!(began(&mut brake(), &changes), expected);
+    }
 }
 
 #[test]
@@ -454,18 +473,43 @@ fn a_change_without_a_commit_time_has_the_time_of_its_judgement() {
 }
 
 #[test]
-fn an_overwrite_of_a_vital_item_distrusts_the_overwrites_before_it() {
+fn an_overwrite_of_a_vital_item_begins_with_its_burst() {
     let overwrite = put("authority", "another", 1000);
     for (earlier, expected) in [
-        (put("roles/1", "new", 700), 700),
-        (put("nodes/1", "derived", 700), 700),
-        (put("nodes/1", "now counted", 700), 700),
-        (put("no class", "", 700), 700),
-        (put("roles/1", "new", 699), 1000),
-        (put("roles/new", "", 700), 1000),
-        (put("tokens/1", "expires", 700), 1000),
+        (put("roles/1", "new", 999), 999),
+        (put("nodes/1", "derived", 999), 999),
+        (put("nodes/1", "now counted", 999), 999),
+        (put("no class", "", 999), 999),
+        (delete("roles/1", 999), 999),
+        (put("roles/1", "new", 998), 1000),
+        (delete("roles/1", 998), 1000),
+        (put("roles/1", "garbled", 700), 700),
+        (put("roles/new", "", 999), 1000),
+        (put("tokens/1", "expires", 999), 1000),
     ] {
         assert_eq!(began(&mut brake(), &[earlier, overwrite.clone()]), expected);
+    }
+
+    let edits = [990, 997, 998, 999].map(|second| put("roles/1", "new", second));
+    assert_eq!(
+        began(&mut brake(), &[&edits[..], &[overwrite]].concat()),
+        997
+    );
+}
+
+#[test]
+fn garbling_spares_the_readable_edits_before_it() {
+    for (earlier, expected) in [
+        (put("roles/1", "new", 999), 1000),
+        (put("no class", "a password's hash, or garbage", 999), 999),
+        (put("no class", "a password's hash, or garbage", 998), 1000),
+        (delete("roles/1", 999), 999),
+        (delete("roles/1", 900), 1000),
+    ] {
+        assert_eq!(
+            began(&mut brake(), &[earlier, put("authority", "garbled", 1000)]),
+            expected
+        );
     }
 }
 
@@ -484,10 +528,10 @@ fn an_overwrite_counts_if_only_one_of_two_samples_has_its_key() {
     ]);
     for name in 0..20 {
         let changes = [
-            put(&format!("nodes/{name}"), "", 900),
+            put(&format!("nodes/{name}"), "", 999),
             put("authority", "another", 1000),
         ];
-        assert_eq!(began(&mut large.clone(), &changes), 900);
+        assert_eq!(began(&mut large.clone(), &changes), 999);
     }
 }
 
@@ -518,7 +562,7 @@ fn deletions_distrust_only_garbled_overwrites() {
                 put("roles/4", "garbled", 1000)
             ]
         ),
-        700
+        1000
     );
     assert_eq!(
         began(
@@ -534,7 +578,7 @@ fn a_repeated_write_overwrites_nothing() {
     let changes = [
         put("roles/1", "", 799),
         put("roles/2", "", 800),
-        put("authority", "another", 1000),
+        put("authority", "another", 801),
     ];
     let mut brake = DamageBrake {
         complete: Some(800 * SECOND),

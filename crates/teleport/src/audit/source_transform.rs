@@ -1,11 +1,13 @@
 //! The [`RowTransform`] of an audit pipeline: announces uploaded recordings, and converts events for another backend.
 
 use std::borrow::Cow;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use driftless_core::convert::AuditEventCodec;
 use driftless_core::error::Result;
-use driftless_core::model::{AuditEvent, ChangeBatch, ChangeOp, SourceTable};
+use driftless_core::model::{
+    AuditEvent, ChangeBatch, ChangeEdit, ChangeOp, SourceTable, UnixMicros,
+};
 use driftless_core::row_store::{RowStore, ScanRange};
 use driftless_core::row_transform::RowTransform;
 use driftless_core::source::BoxedFuture;
@@ -33,6 +35,8 @@ pub struct AuditSourceTransform {
     /// `None` if both sides have the same backend.
     conversion: Option<Arc<AuditEventConverter>>,
     listeners: Mutex<Vec<RecordingCallback>>,
+    /// See [`Self::scan_since`].
+    scanned_since: OnceLock<UnixMicros>,
 }
 
 impl AuditSourceTransform {
@@ -45,12 +49,26 @@ impl AuditSourceTransform {
             events,
             conversion,
             listeners: Mutex::default(),
+            scanned_since: OnceLock::new(),
         })
     }
 
     /// Calls `announce` for each upload and each end of a recorded session that the tail reads from now on.
     pub fn announce_to(&self, announce: RecordingCallback) {
         self.listeners.lock().push(announce);
+    }
+
+    /// Makes scans leave out the events that were stored before `since`.
+    pub fn scan_since(&self, since: UnixMicros) {
+        self.scanned_since.get_or_init(|| since);
+    }
+
+    fn convert(&self, batch: &mut ChangeBatch) -> Result<()> {
+        let Some(conversion) = &self.conversion else {
+            return Ok(());
+        };
+        let now = driftless_core::server_clocks::AgreedTime::now().earliest;
+        batch.edit(|row, draft| conversion.edit(row, now, draft))
     }
 
     fn is_events(&self, table: &SourceTable) -> bool {
@@ -78,16 +96,26 @@ impl AuditSourceTransform {
 
 impl RowTransform for AuditSourceTransform {
     fn rows(&self, batch: &mut ChangeBatch) -> Result<()> {
-        let Some(conversion) = &self.conversion else {
-            return Ok(());
-        };
-        let now = driftless_core::server_clocks::AgreedTime::now().earliest;
-        batch.edit(|row, draft| conversion.edit(row, now, draft))
+        if let Some(&since) = self.scanned_since.get() {
+            batch.edit(|row, _| {
+                let is_older = self.is_events(row.table)
+                    && self
+                        .events
+                        .decode(row)
+                        .is_some_and(|event| event.created < since);
+                Ok(if is_older {
+                    ChangeEdit::LeaveOut
+                } else {
+                    ChangeEdit::Keep
+                })
+            })?;
+        }
+        self.convert(batch)
     }
 
     fn changes(&self, batch: &mut ChangeBatch) -> Result<()> {
         self.announce(batch);
-        self.rows(batch)
+        self.convert(batch)
     }
 
     fn stored_key<'k>(&self, _: &SourceTable, key: &'k [u8]) -> Option<Cow<'k, [u8]>> {

@@ -653,7 +653,7 @@ fn a_pod_without_a_replica_that_returns_after_the_damage_restores_from_the_backu
     let _running = all.pod.start("run", &[]);
     until_shipped(&all.pod);
 
-    restores_only_from_the_backup(&all, "the cluster was sound until");
+    restores_only_from_the_backup(&all, "the cluster was intact until");
 }
 
 /// SQLite gives all that the pod has missed as one transaction.
@@ -663,7 +663,7 @@ fn a_pod_that_finds_the_damage_in_its_backlog_restores_from_the_backup() {
     let _running = all.pod.start("run", &[]);
     until_shipped(&all.pod);
 
-    restores_only_from_the_backup(&all, "the cluster was sound until");
+    restores_only_from_the_backup(&all, "the cluster was intact until");
 }
 
 #[test]

@@ -210,7 +210,7 @@ fn a_hold_names_the_start_of_the_damage_and_lets_earlier_changes_pass() {
 }
 
 #[test]
-fn an_overwrite_has_begun_with_the_first_one_of_the_last_five_minutes() {
+fn an_overwrite_has_begun_with_its_first_garbled_value() {
     let at = |second, mut changes: Vec<TimedChange>| TimedChange {
         second,
         ..changes.remove(0)
@@ -218,9 +218,9 @@ fn an_overwrite_has_begun_with_the_first_one_of_the_last_five_minutes() {
     let garbage = |key| put(key, json!("encrypted"));
     for (earlier, last, began) in [
         (
-            at(200, put("/roles/1/params", json!({"spec": {}}))),
+            at(399, put("/roles/1/params", json!({"spec": {}}))),
             garbage(HOST),
-            200,
+            400,
         ),
         (at(200, garbage("/authorities/db/root")), garbage(NAME), 200),
         (
@@ -271,8 +271,8 @@ fn an_overwrite_counts_outside_the_sample_of_a_large_class() {
                 ..role
             },
             TimedChange {
-                second: 400,
-                ..put(HOST, json!("encrypted")).remove(0)
+                second: 201,
+                ..put(HOST, json!({"spec": {}})).remove(0)
             },
         ];
         assert_eq!(

@@ -447,7 +447,7 @@ fn a_terminal_offers_the_state_before_the_damage_and_shows_it_first() {
         assert_says(
             &case.site.run("promote", &[]),
             code,
-            &["REVIVED", "Promote this state"],
+            &["REWOUND", "Promote this state"],
         );
         assert_eq!(case.users() == 12, code == 0);
     }
@@ -463,7 +463,7 @@ fn yes_promotes_the_state_before_the_damage_and_a_dry_run_foresees_that() {
 
     assert_eq!(case.site.run("promote", &["--dry-run"]).code, Some(2));
     let asked = [
-        "REVIVED",
+        "REWOUND",
         "Promote this state, without the source? [y/N] yes",
     ];
     assert_says(
@@ -635,9 +635,17 @@ fn the_moment_before_a_wipe_has_the_good_changes_that_arrived_together_with_it()
 
     // The users were gone by then: that is only when their deletion was read.
     let hold = held(&case.site);
-    let named = case
+    let printed: jiff::Timestamp = hold["before"].as_str().unwrap().parse().unwrap();
+    let dry_run = case
         .site
-        .run("promote", &["--at", hold["before"].as_str().unwrap()]);
+        .run("promote", &["--at", &printed.to_string(), "--dry-run"]);
+    assert_says(
+        &dry_run,
+        0,
+        &["to the last state before the damage", "12 users"],
+    );
+    let earlier = printed - jiff::SignedDuration::from_millis(1);
+    let named = case.site.run("promote", &["--at", &earlier.to_string()]);
     assert_says(&named, 2, &["is unknown", "promote --source-lost"]);
     let advised = advised_time(&named);
     assert_says(
