@@ -7,11 +7,13 @@
 use driftless_core::model::{BrakeHold, DetectedDamage};
 use jiff::Timestamp;
 
-use super::damage::{DatedDisaster, onset_of};
+use super::damage::{DatedDisaster, is_before_journal, onset_of};
 use super::evidence::{
     BackupAccess, Moment, MomentProof, Question, RecoveryCopy, RecoveryEvidence, Successor, Witness,
 };
+use super::newer_copy::NewerCopy;
 use super::refusal::{RecoveryAdvice, RecoveryObstacle, RecoveryRefusal};
+use crate::refusal::AdvisedCommand;
 
 /// The state that an operator asks for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -74,8 +76,14 @@ pub enum RecoveryRisk {
     NewerCopy(RecoveryCopy, Timestamp),
     /// No history has the moment before the damage, so the replica keeps what reached it before the brake tripped.
     NotRewound(Option<RecoveryAdvice>),
-    /// No brake has passed this state of the backup, so it must be compared with the replica.
+    /// No brake has passed this state, so it must be compared with the replica.
     Unjudged,
+}
+
+impl From<NewerCopy> for RecoveryRisk {
+    fn from((copy, until): NewerCopy) -> Self {
+        Self::NewerCopy(copy, until)
+    }
 }
 
 /// Why [`choose`] has no result.
@@ -229,28 +237,20 @@ impl RecoveryChoice<'_> {
         Ok(Chosen::new(copy, Moment::End))
     }
 
-    fn ask_replica_and_backup(&self) -> Result<(), Question> {
-        self.evidence.replica.require(Question::Replica)?;
-        self.evidence.backup.require(Question::Backup)?;
-        Ok(())
-    }
-
     fn choose_last_good_of_journal(&self) -> ChoiceResult {
         let evidence = self.evidence;
         let end = self.choose_end_of(RecoveryCopy::Journal)?;
+        // It is searched before the manifest is read, in which a wrong clock may have accepted changes of the future.
         let Some(journal) = evidence.journal.require(Question::Journal)? else {
             return Err(self.refuse(RecoveryObstacle::Unreadable(RecoveryCopy::Journal), []));
         };
 
-        // A journal that began after the last known good state may have begun with the damage.
-        let is_new = journal.began > evidence.passed_until();
-        if is_new || evidence.first_disaster()?.is_some() {
-            self.ask_replica_and_backup()?;
-        }
+        // A journal that shows no damage may have begun with it, or have ended before it.
+        evidence.replica.require(Question::Replica)?;
+        evidence.backup.require(Question::Backup)?;
 
-        let is_before_journal = |hold: &BrakeHold| Some(onset_of(hold)) < journal.began;
         let earlier = evidence.reported_disasters();
-        let earlier = earlier.filter(|hold| is_before_journal(hold));
+        let earlier = earlier.filter(|hold| is_before_journal(hold, journal));
         if let Some(hold) = earlier.min_by_key(|hold| onset_of(hold)) {
             let can_fail_over = evidence.replica_disaster().is_some();
             let obstacle = RecoveryObstacle::DamageBeforeJournal(hold.clone());
@@ -264,7 +264,8 @@ impl RecoveryChoice<'_> {
             let advice = RecoveryAdvice::SeeStatus;
             return Err(self.refuse(RecoveryObstacle::JournalEndsInGap, [advice]));
         }
-        if is_new {
+        // No copy has confirmed the state with which this journal began.
+        if journal.began > evidence.passed_until() {
             self.refuse_other_cluster()?;
         }
         Ok(end)
@@ -274,7 +275,11 @@ impl RecoveryChoice<'_> {
         let evidence = self.evidence;
         let Some(good) = disaster.hold.before else {
             let obstacle = RecoveryObstacle::UndatedDamage(disaster.hold);
-            return Err(self.refuse(obstacle, [RecoveryAdvice::FindTime]));
+            let fail_over = evidence
+                .replica_disaster()
+                .map(|_| RecoveryAdvice::FailOver);
+            let advice = fail_over.into_iter().chain([RecoveryAdvice::FindTime]);
+            return Err(self.refuse(obstacle, advice));
         };
 
         let moment = Moment::before_damage_at(good);
@@ -287,8 +292,10 @@ impl RecoveryChoice<'_> {
         } else if is_replica_ahead {
             RecoveryObstacle::ReplicaIsAhead(good)
         } else {
+            let newer = evidence.find_newer_than_journal(&disaster.hold)?;
             return Ok(Chosen {
                 left_out: Some(disaster.hold),
+                at_risk: newer.map(RecoveryRisk::from),
                 ..Chosen::new(RecoveryCopy::Journal, moment)
             });
         };
@@ -325,8 +332,17 @@ impl RecoveryChoice<'_> {
 
     fn refuse_journal(&self, obstacle: RecoveryObstacle, can_fail_over: bool) -> NotChosen {
         let fail_over = can_fail_over.then_some(RecoveryAdvice::FailOver);
-        let advice = fail_over.into_iter().chain([RecoveryAdvice::TakeEnd]);
-        self.refuse(obstacle, advice)
+        let taking_end = Self {
+            wanted: Wanted::End,
+            ..*self
+        };
+        let take_end = match taking_end.refuse_outrun_journal(None) {
+            Ok(()) => Some(RecoveryAdvice::TakeEnd),
+            Err(NotChosen::Refusal(outrun)) if can_fail_over || !outrun.advice.is_empty() => None,
+            // Either a question, or a refusal that names the machine on which to restore.
+            Err(other) => return other,
+        };
+        self.refuse(obstacle, fail_over.into_iter().chain(take_end))
     }
 
     /// Fails if the state `at` depends on changes that only another machine has captured: as the newest state, or for
@@ -379,12 +395,13 @@ impl RecoveryChoice<'_> {
 
         // The journal may have seen the end of a disaster of which the backup has only the first changes.
         evidence.journal.require(Question::Journal)?;
+        evidence.replica.require(Question::Replica)?;
         let known = evidence.first_disaster()?.map(|disaster| disaster.hold);
         let began_in_backup =
             |hold: &&BrakeHold| hold.before.is_some() && hold.before < backup.complete;
         let hold = match (evidence.backup_disaster(), known.as_ref()) {
             (Some(own), Some(known)) if own.before.is_some() && known.before.is_some() => {
-                Some(if known.before < own.before {
+                Some(if onset_of(known) < onset_of(own) {
                     known
                 } else {
                     own
@@ -413,7 +430,9 @@ impl RecoveryChoice<'_> {
         };
 
         if chosen.from == RecoveryCopy::Backup {
-            chosen.at_risk = self.find_newer_copy(chosen.at.or(backup.complete), known.as_ref())?;
+            let at = chosen.at.or(backup.complete);
+            let newer = evidence.find_newer_than_backup(at, known.as_ref())?;
+            chosen.at_risk = newer.map(RecoveryRisk::from);
         }
         Ok(chosen)
     }
@@ -444,41 +463,6 @@ impl RecoveryChoice<'_> {
                 Err(self.refuse(RecoveryObstacle::Lacks(RecoveryCopy::Backup, moment), []))
             }
         }
-    }
-
-    /// Returns the copy that has good changes after the time `at`, to which the backup is restored. `known` is the
-    /// first disaster.
-    fn find_newer_copy(
-        &self,
-        at: Option<Timestamp>,
-        known: Option<&BrakeHold>,
-    ) -> Result<Option<RecoveryRisk>, Question> {
-        let evidence = self.evidence;
-        let journal = evidence.journal.known();
-        let (of_journal, of_replica) = if let Some(known) = known {
-            evidence.replica.require(Question::Replica)?;
-            let mut of_journal = None;
-            if let Some(good) = known.before.filter(|good| Some(*good) > at)
-                && self.has(RecoveryCopy::Journal, Moment::before_damage_at(good))?
-            {
-                of_journal = Some(good);
-            }
-            (
-                of_journal,
-                evidence.replica_disaster().and_then(|hold| hold.before),
-            )
-        } else if let Some(journal) = journal {
-            (journal.last_unshipped, None)
-        } else {
-            (None, evidence.replica_applied())
-        };
-
-        let copies = [
-            (RecoveryCopy::Journal, of_journal),
-            (RecoveryCopy::Replica, of_replica),
-        ];
-        let newer = copies.into_iter().find(|(_, until)| *until > at);
-        Ok(newer.and_then(|(copy, until)| Some(RecoveryRisk::NewerCopy(copy, until?))))
     }
 }
 
@@ -527,9 +511,24 @@ impl RecoveryChoice<'_> {
 
         if chosen.from == RecoveryCopy::Backup {
             chosen.at_risk = self.judge_backed_up_state(&chosen, good)?;
+        } else if held.is_some() && chosen.moment == Moment::End {
+            chosen.at_risk = self.find_newer_than_held_replica()?;
+        } else if held.is_some() && good.is_none() && chosen.at > evidence.replica_applied() {
+            // The damage may be anywhere after the replica's last change, even before the journal began.
+            chosen.at_risk = Some(RecoveryRisk::Unjudged);
         }
         chosen.left_out = held;
         Ok(chosen)
+    }
+
+    /// Names the journal if it has good changes that a replica with an undated hold lacks. They are not taken unasked,
+    /// because the replica may have found damage that the journal cannot show, such as a rollback in a gap.
+    fn find_newer_than_held_replica(&self) -> Result<Option<RecoveryRisk>, Question> {
+        let evidence = self.evidence;
+        let first = evidence.journal_disasters().next();
+        let good = first.map_or(evidence.cache.resumed, |first| first.before);
+        let good = evidence.find_good_time_in_journal(good, evidence.replica_applied())?;
+        Ok(good.map(|until| RecoveryRisk::NewerCopy(RecoveryCopy::Journal, until)))
     }
 
     /// Returns the replica's `hold`, dated earlier if the journal has seen more of that disaster. The replica's brake
@@ -596,12 +595,17 @@ impl RecoveryChoice<'_> {
         held: Option<&BrakeHold>,
     ) -> ChoiceResult<()> {
         let first = match held {
-            Some(hold) => Some(hold.clone()),
-            None => self.evidence.first_disaster()?.map(|first| first.hold),
+            Some(hold) if hold.before.is_some() => Some(hold.clone()),
+            // A hold behind a gap says only when the replica has found the damage. Others may have seen it earlier.
+            _ => self.evidence.first_disaster()?.map(|first| first.hold),
         };
-        match first {
-            Some(hold) if time > onset_of(&hold) => Err(refuse_as_too_late(time, hold)),
-            _ => Ok(()),
+        let is_too_late = |hold: &BrakeHold| match hold.before {
+            Some(good) => time > good,
+            None => time >= hold.since,
+        };
+        match first.filter(is_too_late) {
+            Some(hold) => Err(self.refuse_as_too_late(time, hold)),
+            None => Ok(()),
         }
     }
 
@@ -615,13 +619,13 @@ impl RecoveryChoice<'_> {
         let evidence = self.evidence;
         let applied = evidence.replica_applied();
         // What has ended later than this is the disaster that the replica holds.
-        let limit = held.map_or(applied, |hold| hold.before.min(applied));
+        let good = held.and_then(|hold| hold.before);
+        let limit = good.map_or(applied, |good| applied.min(Some(good)));
         let has_arrived = |hold: &&BrakeHold| Some(hold.since) <= limit;
 
         let is_in_replica = evidence.backup.known().is_some_and(|one| one.is_in_replica);
         let of_backup = evidence.backup_disaster();
-        let of_backup =
-            of_backup.filter(|hold| is_in_replica || (held.is_none() && has_arrived(hold)));
+        let of_backup = of_backup.filter(|hold| is_in_replica || has_arrived(hold));
         let first = of_backup
             .into_iter()
             .chain(evidence.journal_disasters().filter(has_arrived))
@@ -631,7 +635,7 @@ impl RecoveryChoice<'_> {
         match first {
             Some(hold) => {
                 let time = at.or(applied).unwrap_or(hold.since);
-                Err(refuse_as_too_late(time, hold.clone()))
+                Err(self.refuse_as_too_late(time, hold.clone()))
             }
             None => Ok(()),
         }
@@ -651,15 +655,38 @@ impl RecoveryChoice<'_> {
             && hold.before.is_some()
             && hold.before < snapshot.min(Some(at))
         {
-            return Err(refuse_as_too_late(at, hold.clone()));
+            return Err(self.refuse_as_too_late(at, hold.clone()));
         }
 
         let accepted = evidence.backup.known().and_then(|backup| backup.accepted);
         let is_judged = good.is_some() || chosen.at <= evidence.replica_applied().max(accepted);
         Ok((!is_judged).then_some(RecoveryRisk::Unjudged))
     }
-}
 
-fn refuse_as_too_late(time: Timestamp, hold: BrakeHold) -> NotChosen {
-    NotChosen::Refusal(Box::new(RecoveryRefusal::after_damage(time, hold)))
+    /// Refuses the state of `time`. Offers it with its damage only if a history may have it.
+    fn refuse_as_too_late(&self, time: Timestamp, hold: BrakeHold) -> NotChosen {
+        // Without a time, the advice is to take the replica as it is. That is no help if it was just refused.
+        let has_good_state = hold.before.is_some() || self.wanted != Wanted::LastGood;
+        let mut refusal = RecoveryRefusal::after_damage(time, hold);
+        if !has_good_state {
+            let as_it_is = RecoveryAdvice::Run(AdvisedCommand::PromoteBeforeDamage(None));
+            refusal.advice.retain(|advice| *advice != as_it_is);
+        }
+        if self.evidence.backup_access != BackupAccess::Locked {
+            match self.find_history_with(Moment::Named(time)) {
+                Err(question) => return question.into(),
+                Ok(Some(_)) => {}
+                Ok(None) => {
+                    let with_damage = RecoveryAdvice::Run(AdvisedCommand::PromoteWithDamage(time));
+                    refusal.advice.retain(|advice| *advice != with_damage);
+                }
+            }
+        }
+        if refusal.advice.is_empty() {
+            refusal
+                .advice
+                .push(RecoveryAdvice::Run(AdvisedCommand::Resume));
+        }
+        NotChosen::Refusal(Box::new(refusal))
+    }
 }

@@ -10,6 +10,7 @@
 mod choose;
 mod damage;
 mod evidence;
+mod newer_copy;
 mod refusal;
 
 pub use self::choose::{
