@@ -103,7 +103,11 @@ impl RecoveryEvidence {
         let current = self.replica.known().and_then(|one| one.hold.as_ref());
         let is_outdated = current.is_some_and(|current| current.is_same_trip(hold));
 
-        let passed = self.passed_until().max(self.replica_consent());
+        // A consent on another machine may have been for other damage, which only the backup would show.
+        let mut passed = self.passed_until();
+        if self.backup != Witness::Unreadable {
+            passed = passed.max(self.replica_consent());
+        }
         let is_open = hold.accepted.is_none() && Some(hold.since) > passed;
         (is_open && !is_outdated).then_some(hold)
     }

@@ -112,6 +112,15 @@ fn a_replica_and_a_backup_with_three_changes() {
 
 #[test]
 #[ignore = "make test-long"]
+fn only_a_replica_with_three_faults() {
+    check(SearchBounds {
+        faults: 3,
+        ..ONLY_A_REPLICA
+    });
+}
+
+#[test]
+#[ignore = "make test-long"]
 fn only_a_backup_with_three_changes() {
     check(SearchBounds {
         changes: 3,

@@ -16,7 +16,7 @@ use stateright::Property;
 use crate::history::{ModelTime, NumberSet};
 use crate::knowable::{is_known_good, knowable_damage, known_states};
 use crate::witnesses::{CommandView, ModelCommand, PROMOTION, RecoveredState};
-use crate::world::{ModelState, SearchBounds};
+use crate::world::{Circumstances, ModelState, SearchBounds};
 
 /// Describes how one command violates a property.
 type ViolationFinder = fn(CommandView<'_>) -> Option<String>;
@@ -29,17 +29,20 @@ const INVARIANTS: [(&str, ViolationFinder); 4] = [
 ];
 
 thread_local! {
-    /// The invariants that were checked, each with what the machine saw. Many states look the same to one machine.
-    static CHECKED: RefCell<HashSet<(usize, ModelState)>> = RefCell::default();
+    /// The invariants that were checked, each with what the commands saw. Many states look the same to them.
+    static CHECKED: RefCell<HashSet<(usize, ModelState, Circumstances)>> = RefCell::default();
 }
 
 pub fn all(bounds: &SearchBounds) -> Vec<Property<SearchBounds>> {
     fn holds<const INDEX: usize>(_: &SearchBounds, world: &ModelState) -> bool {
-        [0, 1].into_iter().all(|machine| {
-            let seen = world.seen_from(machine);
-            let is_known = CHECKED.with_borrow_mut(|checked| !checked.insert((INDEX, seen)));
-            let mut own = commands(&seen).filter(|view| view.command.machine == 0);
-            is_known || own.all(|view| INVARIANTS[INDEX].1(view).is_none())
+        let mut all = circumstances(world);
+        all.all(|mut circumstances| {
+            let seen = world.seen_in(circumstances);
+            circumstances.machine = 0;
+            let key = (INDEX, seen, circumstances);
+            let is_known = CHECKED.with_borrow_mut(|checked| !checked.insert(key));
+            is_known
+                || commands_in(&seen, circumstances).all(|view| INVARIANTS[INDEX].1(view).is_none())
         })
     }
 
@@ -102,30 +105,42 @@ pub fn explain(name: &str, world: &ModelState) -> Option<String> {
     commands(world).find_map(|view| Some(format!("{:?}\n{}", view.command, find(view)?)))
 }
 
+fn circumstances(world: &ModelState) -> impl Iterator<Item = Circumstances> {
+    let all = (0..8).map(|bits: usize| Circumstances {
+        machine: bits & 1,
+        reaches_replica: bits & 2 == 0,
+        reaches_bucket: bits & 4 == 0,
+    });
+    all.filter(|one| world.replica.is_some() || !one.reaches_replica)
+        .filter(|one| world.backup.is_some() || !one.reaches_bucket)
+}
+
 /// Returns each command that asks for the last good state, in all circumstances.
 fn commands(world: &ModelState) -> impl Iterator<Item = CommandView<'_>> {
+    circumstances(world).flat_map(|circumstances| commands_in(world, circumstances))
+}
+
+fn commands_in(
+    world: &ModelState,
+    circumstances: Circumstances,
+) -> impl Iterator<Item = CommandView<'_>> {
     let targets = [
         RecoveryTarget::Site,
         RecoveryTarget::Copy { is_cluster: true },
         RecoveryTarget::Copy { is_cluster: false },
         PROMOTION,
     ];
-    let all = (0..16).flat_map(move |bits: usize| {
-        targets.map(|target| ModelCommand {
-            machine: bits & 1,
-            reaches_replica: bits & 2 == 0,
-            reaches_bucket: bits & 4 == 0,
-            has_identity: bits & 8 != 0,
+    let all = targets.into_iter().flat_map(move |target| {
+        [false, true].map(|has_identity| ModelCommand {
+            circumstances,
+            has_identity,
             wanted: Wanted::LastGood,
             target,
             overrides: RecoveryOverrides::default(),
         })
     });
-    all.filter(|command| world.replica.is_some() || !command.reaches_replica)
-        .filter(|command| {
-            world.backup.is_some() || !(command.reaches_bucket || command.has_identity)
-        })
-        .filter(|command| command.reaches_replica || command.target != PROMOTION)
+    all.filter(|command| world.backup.is_some() || !command.has_identity)
+        .filter(|command| command.circumstances.reaches_replica || command.target != PROMOTION)
         .map(|command| CommandView { world, command })
 }
 
@@ -179,7 +194,7 @@ fn find_unnamed_newer_state(view: CommandView<'_>) -> Option<String> {
 fn run_both_commands(view: CommandView<'_>) -> Option<[RecoveredState; 2]> {
     let (replica, journal) = (view.replica()?, view.world.live_journal()?);
     let is_up_to_date = view.machine().replica == Some(replica)
-        && view.command.machine == view.world.active
+        && view.command.circumstances.machine == view.world.active
         && (replica.hold.is_some() || replica.applied == journal.last());
     if !(view.is_promotion() && is_up_to_date) {
         return None;

@@ -9,16 +9,14 @@ use jiff::Timestamp;
 
 use crate::history::{ModelHistory, ModelHold, ModelTime, StateNumber};
 use crate::manifest::ModelBackup;
-use crate::world::{ModelMachine, ModelReplica, ModelState};
+use crate::world::{Circumstances, ModelMachine, ModelReplica, ModelState};
 
 pub const PROMOTION: RecoveryTarget = RecoveryTarget::Promotion { can_rewind: true };
 
 /// A command, and the circumstances in which it runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ModelCommand {
-    pub machine: usize,
-    pub reaches_replica: bool,
-    pub reaches_bucket: bool,
+    pub circumstances: Circumstances,
     pub has_identity: bool,
     pub wanted: Wanted,
     pub target: RecoveryTarget,
@@ -41,15 +39,19 @@ pub struct CommandView<'a> {
 
 impl CommandView<'_> {
     pub fn machine(self) -> ModelMachine {
-        self.world.machines[self.command.machine]
+        self.world.machines[self.command.circumstances.machine]
     }
 
     pub fn replica(self) -> Option<ModelReplica> {
-        self.world.replica.filter(|_| self.command.reaches_replica)
+        self.world
+            .replica
+            .filter(|_| self.command.circumstances.reaches_replica)
     }
 
     pub fn backup(self) -> Option<ModelBackup> {
-        self.world.backup.filter(|_| self.command.reaches_bucket)
+        self.world
+            .backup
+            .filter(|_| self.command.circumstances.reaches_bucket)
     }
 
     pub fn is_promotion(self) -> bool {
@@ -205,7 +207,7 @@ impl CommandView<'_> {
             return later.map(|_| Successor::Unnamed { journal_end });
         }
         match self.replica() {
-            Some(replica) if replica.capturer != self.command.machine => {
+            Some(replica) if replica.capturer != self.command.circumstances.machine => {
                 Some(Successor::Host(String::new()))
             }
             _ => later.map(|complete| Successor::Backup(complete.into())),

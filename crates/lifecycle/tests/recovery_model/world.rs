@@ -14,6 +14,14 @@ pub struct SearchBounds {
     pub faults: u8,
 }
 
+/// Where a command runs, and which copies are reachable from there.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct Circumstances {
+    pub machine: usize,
+    pub reaches_replica: bool,
+    pub reaches_bucket: bool,
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ModelStep {
     WriteGoodChange,
@@ -125,8 +133,9 @@ impl ModelState {
         unaccepted.intersect(NumberSet::up_to(state))
     }
 
-    /// Returns the part of this state that matters to a command on `machine`, which becomes the first machine.
-    pub fn seen_from(&self, machine: usize) -> Self {
+    /// Returns the part of this state that matters to a command. Its machine becomes the first one.
+    pub fn seen_in(&self, circumstances: Circumstances) -> Self {
+        let machine = circumstances.machine;
         let renumber = |replica: ModelReplica| ModelReplica {
             capturer: usize::from(replica.capturer != machine),
             ..replica
@@ -135,11 +144,19 @@ impl ModelState {
             replica: self.machines[machine].replica.map(renumber),
             ..self.machines[machine]
         };
+        let (mut replica, mut backup) = (self.replica.map(renumber), self.backup);
+        if !circumstances.reaches_replica {
+            replica = replica.map(|_| ModelReplica::default());
+        }
+        if !circumstances.reaches_bucket {
+            backup = backup.map(|_| ModelBackup::new());
+        }
         Self {
             machines: [own, ModelMachine::default()],
             active: 0,
             is_capturing: self.is_capturing && self.active == machine,
-            replica: self.replica.map(renumber),
+            replica,
+            backup,
             lost_changes: NumberSet::default(),
             faults: 0,
             ..*self

@@ -152,8 +152,14 @@ rows! {
         scene().journal(0, 90).replica(20).remembers(purge_in_gap(41)).replica_holds(accepted(purge_in_gap(41))),
         restore() => "Journal at its end";
     remembered_hold_has_ended:
+        scene().journal(0, 90).replica(90).remembers(purge_in_gap(41)),
+        restore() => "Journal at its end";
+    remembered_hold_was_accepted_on_another_machine:
         scene().journal(0, 90).replica(20).remembers(purge_in_gap(41)).replica_consent(45),
         restore() => "Journal at its end";
+    consent_on_another_machine_may_be_for_other_damage:
+        scene().journal(0, 90).replica(20).remembers(purge_in_gap(41)).replica_consent(45).bucket_is_unreachable(),
+        restore() => "Journal at 20, before damage, NewerCopy(Replica, 45)";
     journal_has_the_last_word_on_what_it_has_followed:
         scene().journal(0, 90).backup(0, 90).backup_holds(purge(49, 50)), restore() => "Journal at its end";
     journal_has_the_last_word_on_undated_damage_without_a_gap:
