@@ -97,8 +97,7 @@ impl ServiceSetup {
             chown(file, Some(user), Some(group))?;
         }
 
-        let mut text =
-            format!("# Written by driftless.\n[Service]\nUser={user}\n");
+        let mut text = format!("# Written by driftless.\n[Service]\nUser={user}\n");
         for folder in &self.written {
             let missing = Vec::from_iter(folder.ancestors().take_while(|above| !above.exists()));
             DirBuilder::new()

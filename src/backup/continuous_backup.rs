@@ -27,7 +27,9 @@ use tokio_util::sync::CancellationToken;
 
 use super::cluster_members::{BackupMemberShipper, BackupShippingTarget};
 use super::damage_decision::{DamageCheckedRange, DamageReportSource, ReplicaBrakeState};
-use super::damage_scanner::{DamageReport, JournalDamageScanner, OperatorAcceptedDamage, rules_of};
+use super::damage_scanner::{
+    DamageReport, JournalDamageScanner, OperatorAcceptedDamage, rules_of, wipe_found_at,
+};
 use super::installation_identity::read_mark;
 use super::{
     branch_notice, extra_file_backup, hold_notice, known_folder, resumed, site_addresses, uploader,
@@ -371,6 +373,9 @@ impl ContinuousBackup {
             files: &files,
         };
         let shipped = self.shipper.ship(round, decide).await;
+        if self.pipeline.dst.is_none() && self.relay.is_source_wiped() {
+            held.get_or_insert_with(|| wipe_found_at(Timestamp::now()));
+        }
         problems.extend(held.as_ref().map(hold_notice));
         self.status.report(|reports| {
             if let Some(backup) = &mut reports.backup {

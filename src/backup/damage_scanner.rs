@@ -238,6 +238,14 @@ fn dated(
     })
 }
 
+/// Returns the hold for a wipe that no change shows.
+pub(crate) fn wipe_found_at(time: Timestamp) -> BrakeHold {
+    BrakeHold::new(
+        DetectedDamage::Source("no longer holds the cluster".to_owned()),
+        time,
+    )
+}
+
 /// Returns the rules for the changes that `pipeline` captures.
 pub(crate) fn rules_of(
     pipeline: &AnyPipeline,

@@ -146,7 +146,7 @@ pub(crate) async fn refuse_live_production(
         }
     };
     let watching = waiting(
-        "a sign of life from the old server, for at most a minute",
+        "a sign that the old server still runs (up to a minute)",
         timeout(patience, Box::pin(next_proof)),
     );
     let Ok(Some((complete, origin))) = watching.await else {

@@ -168,7 +168,7 @@ fn branch_notice(uploader: &BackupUploader) -> Option<String> {
 
 fn hold_notice(hold: &BrakeHold) -> String {
     format!(
-        "a restore stops early, because {}; if that was intentional, run `driftless resume`",
+        "a restore takes an earlier state, because {}; if that was intentional, run `driftless resume`",
         hold.cause()
     )
 }

@@ -19,7 +19,9 @@ use crate::pipeline::replaced_keys;
 use crate::pipeline::source_readers::ReadOnlyJournal;
 use crate::pitr::backup_history;
 use crate::pitr::journal_inspection::HistoryBound;
-use crate::pitr::time_resolver::{BackupHistory, JournalHistory, point_at};
+use crate::pitr::time_resolver::BackupHistory;
+use crate::recovery::gather::{ANYWHERE, JournalSelection, RecoveryGatherer};
+use driftless_lifecycle::recovery_point::{RecoveryCopy, RecoveryOverrides, Wanted};
 
 /// What the options of such a command name.
 pub(super) struct OpenedHistorySource {
@@ -141,40 +143,6 @@ impl OpenedHistorySource {
             .map(Some)
     }
 
-    /// Whether this machine's journal proves `time`, for a command whose configured backup does not.
-    async fn journal_has(&self, time: Option<Timestamp>, timeline: TimelineArg) -> bool {
-        let written = self.one_source().ok().and_then(|mut all| all.pop());
-        let Some(written) = written.filter(|_| self.from.is_none() && time.is_some()) else {
-            return false;
-        };
-        let Ok(history) = JournalHistory::open(&self.config, &written, timeline.chosen) else {
-            return false;
-        };
-
-        // The backup may know of a timeline that this machine has missed.
-        let own = history
-            .timelines
-            .span_at(time)
-            .ok()
-            .map(|span| span.timeline);
-        if let Ok(Some(backup)) = self.backup_history(timeline).await
-            && backup
-                .timelines
-                .span_at(time)
-                .ok()
-                .map(|span| span.timeline)
-                != own
-        {
-            return false;
-        }
-        match (history.at(time).await, time) {
-            (Ok((_, log)), Some(time)) => {
-                matches!(point_at(&log, time.as_microsecond()).await, Ok(Some(_)))
-            }
-            _ => false,
-        }
-    }
-
     /// Downloads the moment `at`. Returns `None` if the command reads the journal: without an identity, or because only
     /// the journal has that time.
     pub(super) async fn download_at(
@@ -182,22 +150,33 @@ impl OpenedHistorySource {
         at: Option<&HistoryBound>,
         timeline: TimelineArg,
     ) -> Result<Option<(BackupHistory, Arc<DownloadedJournal>)>> {
-        let downloading = async {
-            let Some(history) = self.backup_history(timeline).await? else {
-                return Ok(None);
-            };
-            let download = history.download(window(at, at)?).await?;
-            Ok::<_, Error>(Some((history, download)))
+        let Some(backup) = self.backup()? else {
+            return Ok(None);
         };
-        match Box::pin(downloading).await {
-            Err(error)
-                if Box::pin(self.journal_has(at.and_then(HistoryBound::time), timeline)).await =>
-            {
+        let time = window(at, at)?.until;
+        let journal = match self.one_source().ok().and_then(|mut all| all.pop()) {
+            Some(written) if self.from.is_none() => JournalSelection::Ancestry { written, time },
+            _ => JournalSelection::None,
+        };
+
+        let mut gatherer =
+            RecoveryGatherer::new(&self.config, journal, timeline.chosen, Some(backup));
+        let chosen = gatherer
+            .choose(
+                time.map_or(Wanted::End, Wanted::At),
+                ANYWHERE,
+                RecoveryOverrides::default(),
+            )
+            .await?;
+        let Some(download) = gatherer.state_of(&chosen)?.log.download else {
+            if let Some(error) = gatherer.take_failure(RecoveryCopy::Backup, chosen.moment) {
                 tracing::warn!(%error, "reading this machine's journal instead");
-                Ok(None)
             }
-            downloaded => downloaded,
-        }
+            return Ok(None);
+        };
+        Ok(gatherer
+            .into_backup_history()
+            .map(|history| (history, download)))
     }
 
     fn unlocked(&self, backup: BackupConfig) -> BackupConfig {

@@ -202,15 +202,12 @@ impl RestorePrinter {
         };
         let (name, advice) = match copy {
             RecoveryCopy::Replica => ("replica", "`driftless promote` fails over to it"),
-            RecoveryCopy::Journal | RecoveryCopy::Backup => {
-                ("journal", "a restore without `--identity` reads it")
-            }
+            RecoveryCopy::Journal => ("journal", "a restore without `--identity` reads it"),
+            RecoveryCopy::Backup => ("backup", "a restore with `--identity` reads it"),
         };
 
-        let sentence =
-            format!("The {name} has good changes up to {until}, which the backup lacks; {advice}.");
-        let message =
-            UserMessage::marked(TerminalColour::Yellow, "which the backup lacks", sentence);
+        let sentence = format!("The {name} has newer good changes, up to {until}; {advice}.");
+        let message = UserMessage::marked(TerminalColour::Yellow, "newer good changes", sentence);
         self.printer
             .report("newer", &json!({ "copy": name, "until": until }), &message)
     }

@@ -391,9 +391,17 @@ fn table(views: &[PipelineStatus], now: Timestamp) -> UserMessage {
 
     let mut message = UserMessage::default();
     table.lines().for_each(|row| message.verbatim(row));
+    let has_only_backup = views.iter().any(|view| {
+        view.backup
+            .as_ref()
+            .is_some_and(|backup| !backup.has_replica)
+    }) && views
+        .iter()
+        .all(|view| view.epoch == 0 && view.objects.is_none());
     for view in views {
+        let is_quiet_member = has_only_backup && view.reasons.is_empty();
         let all = [
-            Some(sentence(view)).filter(|said| !said.is_empty()),
+            Some(sentence(view)).filter(|said| !said.is_empty() && !is_quiet_member),
             view.unfit
                 .as_ref()
                 .map(|why| format!("no failover is possible: {why}")),

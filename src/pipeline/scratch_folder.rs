@@ -120,7 +120,10 @@ impl ScratchFolder {
 
     /// Returns `config` for the pipeline that fills the backend, whose own records need not outlive the folder.
     pub(crate) fn confine(&self, config: &Config) -> Config {
-        Config { state_dir: self.dir.join("state"), ..config.clone() }
+        Config {
+            state_dir: self.dir.join("state"),
+            ..config.clone()
+        }
     }
 
     /// Removes the folder.

@@ -309,6 +309,21 @@ impl RecoveryGatherer {
         }
     }
 
+    /// Like [`Self::find_last_good_state`], for a state that a promotion has `chosen`.
+    pub(crate) async fn find_last_good_state_for(&mut self, chosen: &Chosen) -> LastGoodState {
+        match &chosen.left_out {
+            Some(hold) if hold.before == chosen.at && hold.damage != DetectedDamage::Rewind => {
+                LastGoodState::Reviewed(chosen.at)
+            }
+            _ => self.find_last_good_state(chosen.at).await,
+        }
+    }
+
+    /// Returns the backup, if a choice has opened it.
+    pub(crate) fn into_backup_history(self) -> Option<BackupHistory> {
+        self.backup_history
+    }
+
     /// Opens the newest state of a history, which may be on a later timeline than the chosen one.
     pub(crate) async fn open_end_of(&mut self, copy: RecoveryCopy) -> Result<JournalWithEncoding> {
         if copy == RecoveryCopy::Journal {

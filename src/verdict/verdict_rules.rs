@@ -396,11 +396,14 @@ impl PipelineVerdictInput<'_> {
             ),
             _ if self.is_elsewhere() => None,
             _ if self.safeguards.destination == DestinationRole::None && self.has_failed() => {
-                found(
-                    ConcernKind::Problem,
-                    "The source cannot be read.",
-                    diagnose(),
-                )
+                let restore = (!self.is_secondary).then(|| {
+                    self.advise(
+                        "If its data is lost, stop Teleport, and restore it",
+                        AdvisedCommand::Restore(ConfiguredSite::Src, None),
+                    )
+                });
+                let remedies = [diagnose()].into_iter().chain(restore);
+                Some(self.concern(ConcernKind::Problem, "The source cannot be read.", remedies))
             }
             _ if self.safeguards.destination == DestinationRole::None && view.backup.is_some() => {
                 None
@@ -411,7 +414,11 @@ impl PipelineVerdictInput<'_> {
                 diagnose(),
             ),
             PipelineState::Starting => {
-                found(ConcernKind::Starting, "Replication is starting.", look())
+                let what = match self.safeguards.destination {
+                    DestinationRole::None => "The backup is starting.",
+                    _ => "Replication is starting.",
+                };
+                found(ConcernKind::Starting, what, look())
             }
             _ if self.differs() => found(
                 ConcernKind::Resyncing,
@@ -552,7 +559,7 @@ impl PipelineVerdictInput<'_> {
             .filter(|_| self.safeguards.destination == DestinationRole::None)
         {
             let what = format!(
-                "{}. The backup has the state from before.",
+                "{}. The backup still has the undamaged state.",
                 capitalised(damage.clone())
             );
             let remedies = [
@@ -644,7 +651,7 @@ impl PipelineVerdictInput<'_> {
         };
         let command = AdvisedCommand::Restore(site, None);
         RemedyCommand::new(
-            "Restore it in place",
+            "Stop Teleport, and restore it in place",
             format!("{command}{identity}{}", self.safeguards.selector),
         )
     }

@@ -351,7 +351,7 @@ pub(crate) async fn of_backup(
         warnings: Vec::from_iter(
             chosen
                 .left_out
-                .map(|hold| format!("a restore stops early, because {}", hold.cause())),
+                .map(|hold| format!("a restore takes an earlier state, because {}", hold.cause())),
         ),
         contents,
         untried: Vec::new(),

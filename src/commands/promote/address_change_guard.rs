@@ -31,7 +31,7 @@ impl AddressChangeGuard {
             let OpenPipeline { source, sink, .. } = OpenPipeline::open(config, pipeline)?;
 
             // Each login is downtime.
-            if replica.receipt.source_used && !pipeline.src.traits().has_fixed_address {
+            if replica.course.uses_source && !pipeline.src.traits().has_fixed_address {
                 servers.push((source.place, source.inspector));
             }
             if !pipeline.dst.traits().has_fixed_address {

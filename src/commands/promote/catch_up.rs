@@ -137,7 +137,7 @@ async fn bring_last_changes(
             continue;
         }
 
-        if replica.was_quiet && replica.receipt.source_used {
+        if replica.was_quiet && replica.course.uses_source {
             let route = OpenPipeline::open(config, &replica.slices[0])?;
             if is_up_to_date(&route, &mut replica.receipt).await {
                 if route.pipeline.is_audit() {
@@ -152,6 +152,7 @@ async fn bring_last_changes(
             }
         }
 
+        let uses_source = replica.course.uses_source;
         let PromotionCandidate {
             slices,
             receipt,
@@ -161,9 +162,9 @@ async fn bring_last_changes(
         let mut is_behind = false;
         for pipeline in &*slices {
             let route = OpenPipeline::open(config, pipeline)?;
-            let goal = goal(config, &route, *has_topic, is_planned, receipt).await?;
+            let goal = goal(config, &route, *has_topic, uses_source, is_planned, receipt).await?;
             is_behind |= goal.is_some();
-            lost.extend((!receipt.source_used && !*has_topic).then(|| pipeline.name.clone()));
+            lost.extend((!uses_source && !*has_topic).then(|| pipeline.name.clone()));
             goals.push((index, route, goal));
         }
         // Another number of lanes would begin a resync.
@@ -212,6 +213,7 @@ async fn bring_last_changes(
                     route,
                     waited,
                     confirmed,
+                    replica.course.uses_source,
                     is_planned,
                     &mut replica.receipt,
                 ))
@@ -287,11 +289,12 @@ async fn goal(
     config: &Config,
     route: &OpenPipeline,
     has_topic: bool,
+    uses_source: bool,
     is_planned: bool,
     receipt: &mut PromotionReceipt,
 ) -> Result<Option<PromotionCatchUpGoal>> {
     let record = progress_probe::inspect(route).await?;
-    let end = match (has_topic, receipt.source_used) {
+    let end = match (has_topic, uses_source) {
         (false, true) => return Ok(Some(PromotionCatchUpGoal::Head(wall_clock()))),
         (true, true) => Ok(Some(progress_probe::head(route).await?)),
         (true, false) => progress_probe::head(route).await.map(Some),
@@ -318,7 +321,7 @@ async fn goal(
             }
     }) || (has_topic
         && end.iter().any(|(partition, _)| !frontier.names(partition)));
-    if needs_resync && !receipt.source_used {
+    if needs_resync && !uses_source {
         receipt.warn(format!(
             "the {log} was not applied: the replica has no position in it for these settings, or needs a resync first"
         ));
@@ -338,18 +341,19 @@ async fn wait_and_verify<'a>(
     route: &'a OpenPipeline,
     running: Option<(&'a LiveStatus, &PromotionCatchUpGoal)>,
     confirmed: Overrides,
+    uses_source: bool,
     is_planned: bool,
     receipt: &mut PromotionReceipt,
 ) -> Result<Option<SourceIdleWatch<'a>>> {
     if let Some((status, goal)) = running {
         match waiting(LAST, wait_for_goal(route, status, goal)).await {
-            Err(error) if !receipt.source_used => receipt.warn(format!(
+            Err(error) if !uses_source => receipt.warn(format!(
                 "the last changes that were captured are not in the replica: {error}"
             )),
             arrived => arrived?,
         }
         let stale = Vec::from_iter(status.get().stale_tables.into_keys());
-        if !receipt.source_used && !stale.is_empty() {
+        if !uses_source && !stale.is_empty() {
             let lacking =
                 WriteRefusal::Risky(super::lacking_changes(stale.iter().map(String::as_str)));
             admit(
@@ -359,7 +363,7 @@ async fn wait_and_verify<'a>(
             )?;
         }
     }
-    if !receipt.source_used {
+    if !uses_source {
         return Ok(None);
     }
     let status = running

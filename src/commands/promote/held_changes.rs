@@ -9,6 +9,7 @@ use driftless_lifecycle::AdvisedCommand;
 use driftless_lifecycle::recovery_point::RecoveryAdvice;
 use driftless_teleport::rewind_review::{RewindChoices, RewindConsequences, RewindVersionChoice};
 
+use super::course::HeldChangesFate;
 use super::state_choice::ReplicaHold;
 use super::{PromotionCandidate, SourceHealth};
 use crate::commands::resume::{self, HeldChanges};
@@ -47,32 +48,33 @@ impl PromotionCandidate {
         }: ReplicaHold,
         obstacle: Option<RewindObstacle>,
     ) -> Result<()> {
-        let held = Box::pin(resume::review(
-            config,
-            route,
-            hold,
-            self.receipt.source_used,
-        ))
-        .await?;
+        let held = Box::pin(resume::review(config, route, hold, self.course.uses_source)).await?;
         let stays_as_held = self.stays_as_held(&held.hold);
 
-        let receipt = &mut self.receipt;
-        if let Some(loss) = held.loss.as_ref().filter(|_| receipt.source_used) {
-            receipt.source = SourceHealth::Damaged;
-            receipt.source_detail = Some(format!("it {loss}"));
-            receipt.source_used = false;
+        let mut course = self.course;
+        if let Some(loss) = held.loss.as_ref().filter(|_| course.uses_source) {
+            self.receipt.source = SourceHealth::Damaged;
+            self.receipt.source_detail = Some(format!("it {loss}"));
+            course.uses_source = false;
         }
-        let has_changes = receipt.source_used || held.has_changes() || self.has_topic;
-        receipt.held_left_out =
-            receipt.recovery_point.is_some() || held.loss.is_some() || !has_changes;
-        receipt.held_left_out |= stays_as_held && self.options.source_lost;
+        let has_changes = course.uses_source || held.has_changes() || self.has_topic;
+        let is_left_out = course.rewinds_to.is_some()
+            || held.loss.is_some()
+            || !has_changes
+            || (stays_as_held && self.options.source_lost);
+        course.held = match held.hold.accepted {
+            _ if is_left_out => HeldChangesFate::LeftOut,
+            Some(_) => HeldChangesFate::Accepted,
+            None => HeldChangesFate::Undecided,
+        };
+        self.set_course(course);
 
         if self.earlier.is_none() {
             self.object_to_held_state(&held.hold, is_from_stream, obstacle);
         }
 
         let is_in_use = obstacle == Some(RewindObstacle::ClusterRuns);
-        let lacks_locks = self.receipt.held_left_out && self.earlier.is_none();
+        let lacks_locks = self.course.leaves_held_out() && self.earlier.is_none();
         if lacks_locks && !is_in_use && self.can_rewind() {
             Box::pin(self.find_held_locks(config, route, &held, is_from_stream)).await?;
         }
@@ -99,7 +101,7 @@ impl PromotionCandidate {
                 CommandObjection::new(hold.damage.to_string()).with_remedy("Finish it", finish);
             return self.receipt.refusals.insert(0, objection);
         }
-        if !(self.receipt.held_left_out && is_from_stream) {
+        if !(self.course.leaves_held_out() && is_from_stream) {
             return;
         }
 
@@ -249,7 +251,7 @@ impl PromotionCandidate {
         let HeldChanges { loss, .. } = self.receipt.held.as_ref()?;
         if let Some(loss) = loss
             .as_ref()
-            .filter(|_| confirmed.accept_held && self.receipt.recovery_point.is_none())
+            .filter(|_| confirmed.accept_held && self.course.rewinds_to.is_none())
         {
             let why = format!("`--accept-held` would leave no cluster, because the source {loss}");
             return Some(WriteRefusal::Unfit(why.into()));
@@ -259,8 +261,8 @@ impl PromotionCandidate {
             CommandObjection::new("the brake holds changes; choose which state to promote")
                 .with_remedy("For the state before the damage, add", "--source-lost")
                 .with_remedy("For all changes, add", "--accept-held");
-        let is_proposed = self.recovery_point().is_some() && self.receipt.recovery_point.is_none();
-        (self.receipt.awaits_choice() || is_proposed).then_some(WriteRefusal::Held(objection))
+        let is_proposed = self.recovery_point().is_some() && self.course.rewinds_to.is_none();
+        (self.course.awaits_choice() || is_proposed).then_some(WriteRefusal::Held(objection))
     }
 
     /// Whether the brake has tripped since the receipt was made.

@@ -12,6 +12,7 @@ use driftless_teleport::cluster_summary::{self, ClusterSummary};
 use futures_util::future::try_join_all;
 
 use super::PromotionCandidate;
+use super::course::PromotionCourse;
 use crate::commands::promote::{PromotionReceipt, contents};
 use crate::config::Config;
 use crate::pipeline::command_lock::own;
@@ -44,17 +45,19 @@ pub(super) async fn seal(
     }
 
     let mut receipts = BTreeMap::<String, PromotionReceipts>::new();
-    for RecordSteps { replica, owned, .. } in all
-        .iter_mut()
-        .filter(|steps| !steps.replica.receipt.promoted)
+    for RecordSteps { replica, owned, .. } in
+        all.iter_mut().filter(|steps| !steps.replica.course.is_done)
     {
+        replica.set_course(PromotionCourse {
+            is_done: true,
+            ..replica.course
+        });
         let receipt = &mut replica.receipt;
         if !replica.is_left_behind {
-            let going_live = schema_sync::go_live(&owned[0].route, receipt.source_used);
+            let going_live = schema_sync::go_live(&owned[0].route, replica.course.uses_source);
             receipt.warnings.extend(Box::pin(going_live).await);
         }
         receipt.seconds += begun.elapsed().as_secs_f64();
-        receipt.promoted = true;
 
         let of_cluster = receipts
             .entry(replica.cluster.sites.name().to_owned())
@@ -214,7 +217,7 @@ impl PlanSteps for RecordSteps<'_> {
         {
             receipt
                 .warnings
-                .extend(drop_slot(self.config, route, !receipt.source_used).await);
+                .extend(drop_slot(self.config, route, !self.replica.course.uses_source).await);
             let released = if !keeps_checkpoint {
                 release(&route.sink, &route.id, owner, fenced.take()).await
             } else if fenced.is_none() {
@@ -242,7 +245,7 @@ impl PromotionCandidate {
 
         // Another `promote` may have finished since the preview. Only its receipt saw the pipeline's records.
         if self.was_promoted(route).await? {
-            self.receipt = PromotionReceipt::of_primary(&route.pipeline, &self.cluster);
+            self.adopt_promotion();
             return self.decide().await;
         }
 
@@ -261,8 +264,8 @@ impl PromotionCandidate {
             .map(|one| fence(&one.route.sink, &one.route.id, &one.owner, self.own_epoch));
         let records = try_join_all(fencing).await?;
         // No resync runs in a demoted side, whatever a record from its time as the replica says.
-        if self.receipt.source_used || self.role() != Some(SiteRole::Demoted) {
-            refuse_resync(route, &records, &self.receipt)?;
+        if self.course.uses_source || self.role() != Some(SiteRole::Demoted) {
+            refuse_resync(route, &records, self.course, &self.receipt)?;
         }
 
         check_contents(route, has_run, &mut self.receipt).await?;
@@ -278,6 +281,7 @@ impl PromotionCandidate {
 fn refuse_resync(
     route: &OpenPipeline,
     records: &[Option<PipelineRecord>],
+    course: PromotionCourse,
     receipt: &PromotionReceipt,
 ) -> Result<()> {
     let name = &receipt.pipeline;
@@ -286,7 +290,7 @@ fn refuse_resync(
             !receipt.replica_errors.is_empty() && progress_probe::resyncs_after_restart(record);
         // The preview has objected to an unfinished failback.
         let is_forced =
-            is_forced || (!receipt.source_used && progress_probe::is_rejoining(route, record));
+            is_forced || (!course.uses_source && progress_probe::is_rejoining(route, record));
         if !is_forced
             && !progress_probe::is_copied_once(record)
             && !was_consistent(&record.frontier())

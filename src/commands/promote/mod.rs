@@ -54,12 +54,14 @@ use crate::sites::observe::{ClusterView, CommandEvidence};
 
 pub use self::after_promotion::PromotedDestinations;
 pub use self::catch_up::StopServers;
+use self::course::PromotionCourse;
 pub use self::operator_steps::OperatorStep;
 pub use self::promotion_receipt::{PromotionReceipt, ReplicaObjectCounts};
 
 mod address_change_guard;
 mod after_promotion;
 pub(crate) mod catch_up;
+mod course;
 mod held_changes;
 pub(crate) mod mark_primary;
 pub(crate) mod object_promotion;
@@ -111,6 +113,8 @@ pub(crate) struct PromotionCandidate {
     /// The pipeline that feeds it, or one for each partition of a topic. Never empty.
     pub slices: Vec<PipelineConfig>,
     pub receipt: PromotionReceipt,
+    /// Change it only with [`Self::set_course`].
+    course: PromotionCourse,
     /// Whether it has followed the source up to now, so that both can be compared as they are.
     is_current: bool,
     /// Whether the running process found the source quiet, just before it made way.
@@ -160,6 +164,7 @@ impl PromotionCandidate {
         let mut replica = Self {
             slices: slices.to_vec(),
             receipt: PromotionReceipt::new(&slices[0]),
+            course: PromotionCourse::default(),
             is_current: false,
             was_quiet: false,
             has_topic: false,
@@ -209,10 +214,28 @@ impl PromotionCandidate {
         self.slices[0].leader.is_some()
     }
 
+    fn set_course(&mut self, course: PromotionCourse) {
+        self.course = course;
+        self.receipt.report_course(course);
+    }
+
+    /// Takes the receipt of the earlier command that has promoted it.
+    fn adopt_promotion(&mut self) {
+        self.receipt = PromotionReceipt::of_primary(&self.slices[0], &self.cluster);
+        self.course = PromotionCourse {
+            is_done: true,
+            uses_source: !self.options.is_source_lost(),
+            ..PromotionCourse::default()
+        };
+    }
+
     /// Lets the cluster start with the audit events that this replica has.
     fn leave_behind(&mut self, why: impl std::fmt::Display) {
         self.is_left_behind = true;
-        self.receipt.source_used = false;
+        self.set_course(PromotionCourse {
+            uses_source: false,
+            ..self.course
+        });
         self.receipt.set_complete(None, false);
         self.receipt.warn(format!(
             "audit events are missing ({why}); the cluster starts without them, \
@@ -225,8 +248,8 @@ impl PromotionCandidate {
         let is_decided = self
             .actions
             .contains(&TransitionAction::CatchUp(self.slices[0].destination()));
-        (is_decided || self.receipt.awaits_choice())
-            && self.receipt.catches_up()
+        (is_decided || self.course.awaits_choice())
+            && self.course.catches_up()
             && !self.is_left_behind
     }
 
@@ -266,8 +289,8 @@ impl PromotionCandidate {
         self.actions =
             decided.map_err(|error| error.during(format!("promote {}", self.receipt.pipeline)))?;
 
-        if !self.receipt.promoted {
-            let lacks_history = self.receipt.recovery_point.is_some() && self.earlier.is_none();
+        if !self.course.is_done {
+            let lacks_history = self.course.rewinds_to.is_some() && self.earlier.is_none();
             let possible = self.actions.iter().filter(|action| {
                 !(lacks_history && matches!(action, TransitionAction::Rewind(..)))
             });
@@ -316,7 +339,7 @@ impl PromotionCandidate {
         let to = slices[0].destination();
 
         if self.was_promoted(&route).await? {
-            self.receipt = PromotionReceipt::of_primary(&slices[0], &self.cluster);
+            self.adopt_promotion();
             self.decide().await?;
             if self.receipt.contents.cluster.is_empty() {
                 self.receipt.contents = contents(&route).await?;
@@ -361,13 +384,11 @@ impl PromotionCandidate {
         let ((mut receipt, observed), earlier, obstacle) = observed?;
         let probed = probed?;
 
-        receipt.recovery_point = at;
-        receipt.source_used = probed.state == SourceHealth::Healthy && !source_lost;
+        let uses_source = probed.state == SourceHealth::Healthy && !source_lost;
         receipt.source = probed.state;
         receipt.source_detail = probed.detail;
         receipt.servers = probed.servers;
-        let is_lost =
-            !receipt.source_used && (source_lost || receipt.source != SourceHealth::Written);
+        let is_lost = !uses_source && (source_lost || probed.state != SourceHealth::Written);
         for one in &observed {
             one.judge(config, is_lost, self.role(), &mut receipt)
                 .await?;
@@ -408,6 +429,11 @@ impl PromotionCandidate {
         }
 
         self.receipt = receipt;
+        self.set_course(PromotionCourse {
+            uses_source,
+            rewinds_to: at,
+            ..PromotionCourse::default()
+        });
         self.is_current = observed.iter().all(|one| one.view.consistent);
         self.has_topic = probed.has_topic;
         self.earlier = earlier;
@@ -422,14 +448,19 @@ impl PromotionCandidate {
         if let Some((route, hold)) = held {
             Box::pin(self.review_hold(config, &route, hold, obstacle)).await?;
         }
-        replica_objections::check_contents(&route, self.options.choices, &mut self.receipt);
+        replica_objections::check_contents(
+            &route,
+            self.options.choices,
+            self.course,
+            &mut self.receipt,
+        );
 
         let (complete, is_estimate) = match &self.earlier {
             Some(earlier) => (
                 Some(earlier.at.as_microsecond()),
                 slices[0].src.traits().lacks_commit_times,
             ),
-            _ if self.receipt.source_used => (Some(wall_clock()), false),
+            _ if self.course.uses_source => (Some(wall_clock()), false),
             // The name may lead to a copy, and `run` may have read the old server since its last fresh login.
             _ if self.receipt.source == SourceHealth::RolledBack || probed.has_refused => {
                 let unnoticed = config.timing.periods.fresh_login.as_micros() as u64;
@@ -460,7 +491,7 @@ impl PromotionCandidate {
     /// Fails if the replica cannot be promoted, or if the operator must confirm something first.
     pub(crate) fn admit(&self, confirmed: Overrides) -> Result<()> {
         let receipt = &self.receipt;
-        if receipt.promoted {
+        if self.course.is_done {
             return Ok(());
         }
         let mut facts: Vec<_> = receipt
@@ -490,7 +521,7 @@ impl PromotionCandidate {
             )));
         }
         let source_lost =
-            (confirmed.source_lost || self.options.source_lost) && !receipt.source_used;
+            (confirmed.source_lost || self.options.source_lost) && !self.course.uses_source;
         admit(
             &format!("promote {}", receipt.pipeline),
             facts,
@@ -523,7 +554,7 @@ impl PromotionCandidate {
         for pipeline in self
             .slices
             .iter()
-            .filter(|_| self.is_current && self.receipt.source_used && !self.is_follower())
+            .filter(|_| self.is_current && self.course.uses_source && !self.is_follower())
         {
             Box::pin(catch_up::align_schema(
                 &OpenPipeline::open(config, pipeline)?,
@@ -955,11 +986,11 @@ pub(crate) async fn promote(
     let begun = Instant::now();
     let (earlier, mut open): (Vec<_>, Vec<_>) = replicas
         .iter_mut()
-        .partition(|replica| replica.receipt.promoted);
+        .partition(|replica| replica.course.is_done);
     for replica in &mut open {
         if confirmed.accept_held
             && !replica.options.accept_held
-            && replica.receipt.recovery_point.is_none()
+            && replica.course.rewinds_to.is_none()
         {
             replica.options.accept_held = true;
             replica.decide().await?;
@@ -985,10 +1016,7 @@ pub(crate) async fn promote(
     failpoint::reach("promote-confirmed");
     // The operator may have taken minutes to answer.
     let mut checks = Vec::new();
-    for replica in open
-        .iter_mut()
-        .filter(|replica| replica.receipt.source_used)
-    {
+    for replica in open.iter_mut().filter(|replica| replica.course.uses_source) {
         checks.push(Box::pin(
             replica.check_source_again(&config, stop_servers.is_some()),
         ));
@@ -1057,7 +1085,7 @@ async fn bring_up_to_date(
             Err(error) => return Err(error),
             Ok(has_run) => {
                 for replica in replicas.iter_mut().filter(|replica| replica.catches_up()) {
-                    replica.applied = if replica.receipt.source_used {
+                    replica.applied = if replica.course.uses_source {
                         Some(Timestamp::now())
                     } else {
                         let local = OpenPipeline::open(config, &replica.slices[0])?.local;
@@ -1074,8 +1102,7 @@ async fn bring_up_to_date(
         for replica in &mut *replicas {
             if replica.has_new_hold(config).await? {
                 has_tripped = true;
-                replica.options.source_lost |=
-                    confirmed.source_lost && !replica.receipt.source_used;
+                replica.options.source_lost |= confirmed.source_lost && !replica.course.uses_source;
                 Box::pin(replica.inspect(config)).await?;
                 replica.admit(confirmed)?;
             }

@@ -118,9 +118,18 @@ pub(crate) fn after_restore(cluster: &RestoredCluster) -> Vec<OperatorStep> {
     let RestoredCluster {
         contents, places, ..
     } = cluster;
-    let remove_proc = remove_proc_in(places.data_dir.as_deref().and_then(Path::to_str));
+    let remove_proc = remove_proc_in(
+        places
+            .data_dir
+            .as_deref()
+            .and_then(Path::to_str)
+            .or(Some("DATA_DIR")),
+    );
     let is_copy = cluster.role == RestoredBackendRole::Copy;
-    let may_have_proc = places.data_dir.as_ref().map_or(!is_copy, |folder| folder.join("proc").exists());
+    let may_have_proc = places
+        .data_dir
+        .as_ref()
+        .map_or(!is_copy, |folder| folder.join("proc").exists());
     let mut all = Vec::new();
     if may_have_proc {
         all.push(step(
@@ -146,7 +155,9 @@ pub(crate) fn after_restore(cluster: &RestoredCluster) -> Vec<OperatorStep> {
     let host = contents.own().find(|one| one.kind == "host");
     all.extend(host.and_then(|host| rotation(host, Some(remove_proc))));
 
-    if !cluster.keeps_address && !is_copy {
+    if is_copy {
+        all.insert(0, step("For a rehearsal, keep this server off production's network: it has production's keys and names.", []));
+    } else if !cluster.keeps_address {
         all.push(step(DNS, []));
     }
     if !cluster.has_heartbeats {
@@ -180,7 +191,10 @@ fn protect_again(cluster: &RestoredCluster) -> Vec<OperatorStep> {
             all.push(step(what, [command("failback")]));
             all
         }
-        RestoredBackendRole::Alone if cluster.keeps_address => vec![step("If driftless does not run, start it. A running one continues by itself.", [])],
+        RestoredBackendRole::Alone if cluster.keeps_address => vec![step(
+            "If driftless does not run, start it. A running one continues by itself.",
+            [],
+        )],
         RestoredBackendRole::Alone => vec![step("Back it up again:", [start])],
         RestoredBackendRole::Copy if file.is_some() => vec![step(
             "This is a copy, so a later restore will ignore its backups. If it is production now, say so, and back it up:",

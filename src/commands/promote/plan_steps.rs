@@ -30,14 +30,14 @@ struct PreparationSteps<'a> {
 
 impl PlanSteps for PreparationSteps<'_> {
     async fn accept_hold(&mut self) -> Result<()> {
-        let receipt = &self.replica.receipt;
+        let course = self.replica.course;
         // None of the changes is left to be had.
-        if receipt.held_left_out {
+        if course.leaves_held_out() {
             return Ok(());
         }
         for pipeline in &self.replica.slices {
             let route = OpenPipeline::open(self.config, pipeline)?;
-            resume::accept_all(self.config, &route, receipt.source_used).await?;
+            resume::accept_all(self.config, &route, course.uses_source).await?;
         }
         Ok(())
     }

@@ -11,6 +11,7 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use super::course::PromotionCourse;
 use crate::commands::resume::HeldChanges;
 use crate::config::PipelineConfig;
 use crate::pipeline::replaced_items::OverwrittenItems;
@@ -137,9 +138,11 @@ impl PromotionReceipt {
                 .is_some_and(|held| held.hold.accepted.is_none())
     }
 
-    /// Whether the replica gets the last changes that can be had.
-    pub(super) fn catches_up(&self) -> bool {
-        self.recovery_point.is_none() && !self.held_left_out
+    pub(super) fn report_course(&mut self, course: PromotionCourse) {
+        self.promoted = course.is_done;
+        self.source_used = course.uses_source;
+        self.recovery_point = course.rewinds_to;
+        self.held_left_out = course.leaves_held_out();
     }
 
     /// Returns the receipt for the control record, which has no room for long lists.

@@ -36,8 +36,8 @@ impl PromotionCandidate {
 
     /// Whether it is promoted with what it has, and what this machine's journal adds.
     fn is_taken_as_it_is(&self) -> bool {
-        let receipt = &self.receipt;
-        !receipt.promoted && !receipt.source_used && receipt.catches_up() && self.can_rewind()
+        let course = self.course;
+        !course.is_done && !course.uses_source && course.catches_up() && self.can_rewind()
     }
 
     /// Whether only a backup that was too slow can tell if the replica is outdated. The machine that has last run the
@@ -85,7 +85,7 @@ impl PromotionCandidate {
         config: &Config,
         catch_up: JournalCatchUpState,
     ) -> Result<Option<CommandObjection>> {
-        if self.receipt.source_used || !self.can_rewind() || !self.catches_up() {
+        if self.course.uses_source || !self.can_rewind() || !self.catches_up() {
             return Ok(None);
         }
         let route = OpenPipeline::open(config, &self.slices[0])?;

@@ -8,6 +8,7 @@ use driftless_teleport::rewind_review::RewindChoices;
 use driftless_teleport::vital_items::NEEDED;
 
 use super::PromotionReceipt;
+use super::course::{HeldChangesFate, PromotionCourse};
 use crate::config::{PipelineConfig, SnapshotConfig};
 use crate::pipeline::ca_pins;
 use crate::pipeline::open_pipeline::OpenPipeline;
@@ -64,10 +65,11 @@ pub(super) fn check_origin(route: &OpenPipeline, receipt: &mut PromotionReceipt)
 pub(super) fn check_contents(
     route: &OpenPipeline,
     choices: RewindChoices,
+    course: PromotionCourse,
     receipt: &mut PromotionReceipt,
 ) {
     let known = ca_pins::known(&route.local)
-        .filter(|_| !receipt.source_used && (choices.ca_keys.is_none() || receipt.rewind.is_none()))
+        .filter(|_| !course.uses_source && (choices.ca_keys.is_none() || receipt.rewind.is_none()))
         .unwrap_or_default();
     let mut replaced = receipt.contents.replaced_since(&known);
     replaced.retain(|kind| NEEDED.contains(kind));
@@ -79,9 +81,9 @@ pub(super) fn check_contents(
         .with_remedy("Take them from the journal", "driftless promote --at TIME");
         receipt.replica_errors.push(objection);
     }
-    let is_checked = !receipt.catches_up() && receipt.contents.items.is_some();
+    let is_checked = !course.catches_up() && receipt.contents.items.is_some();
     let is_after_damage =
-        is_checked && (receipt.recovery_point.is_some() || receipt.held.is_some());
+        is_checked && (course.rewinds_to.is_some() || course.held != HeldChangesFate::NoHold);
     if let Some(name) = receipt
         .contents
         .garbled

@@ -30,7 +30,7 @@ use crate::pitr::journal_inspection::HistoryBound;
 use crate::pitr::restore::{RestoreWriteOptions, restore};
 use crate::recovery::gather::RecoveryGatherer;
 use crate::recovery::rewind_review::{
-    JournalWithEncoding, LastGoodState, RewindReviewer, add_kept, scratch_route,
+    JournalWithEncoding, RewindReviewer, add_kept, scratch_route,
 };
 use crate::state_dir::StateDir;
 
@@ -115,14 +115,7 @@ impl PreparedRewindState {
         let keeps_foreign = record.as_ref().is_some_and(|one| one.foreign)
             && !(fill.prune || config.permissions.prune);
         let scratch = scratch_route(config, &fill)?;
-        let last_good =
-            if chosen.left_out.as_ref().is_some_and(|hold| {
-                hold.before == Some(at) && hold.damage != DetectedDamage::Rewind
-            }) {
-                LastGoodState::Reviewed(Some(at))
-            } else {
-                Box::pin(gatherer.find_last_good_state(Some(at))).await
-            };
+        let last_good = Box::pin(gatherer.find_last_good_state_for(chosen)).await;
         let mut newest = None;
         if chosen.from == RecoveryCopy::Backup {
             newest = Some(Box::pin(gatherer.open_end_of(chosen.from)).await);

@@ -89,6 +89,11 @@ impl PromotionCandidate {
 
         let chosen = self.choose().await?;
         self.hold = chosen.left_out.clone().or(self.hold.take());
+        if let Some(RecoveryRisk::NewerCopy(_, until)) = chosen.at_risk {
+            tracing::warn!(
+                "this machine's journal has good changes that the replica lacks; to promote with them, add `--at {until}`"
+            );
+        }
         self.chosen = Some(chosen);
         self.decide().await?;
 
@@ -121,7 +126,7 @@ impl PromotionCandidate {
 
     /// Fails if what is known by now speaks against the state that the replica has, or is going to get.
     pub(crate) async fn confirm_choice(&mut self) -> Result<()> {
-        if self.receipt.promoted || self.is_follower() {
+        if self.course.is_done || self.is_follower() {
             return Ok(());
         }
         self.choose().await?;

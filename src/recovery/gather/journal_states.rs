@@ -2,13 +2,18 @@
 
 use std::sync::Arc;
 
+use crate::pipeline::progress_probe::answer_within;
+use crate::pitr::time_resolver::time_before_gap;
 use driftless_core::error::{Error, ErrorKind, Result};
+use driftless_core::model::BrakeHold;
 use driftless_core::model::{ChangeBatch, Checkpoint, DataLayout, UnixMicros, commit_time};
+use driftless_core::timing_settings::wall_clock;
 use driftless_journal::relay::blocking;
 use driftless_journal::{JournalReader, aliases, snapshots, unbroken};
 use driftless_lifecycle::recovery_point::{JournalEvidence, Moment, MomentProof};
 use driftless_lifecycle::{TimelineName, TimelineTree};
 use driftless_teleport::cluster_summary::ClusterSummary;
+use driftless_teleport::cluster_summary::read_authorities;
 use driftless_teleport::filter::item_classes;
 use jiff::Timestamp;
 
@@ -68,6 +73,7 @@ impl RecoveryGatherer {
         found.disasters = damage_scanner::disasters(log.clone(), rules, passed, consent).await?;
 
         let is_cluster = reader.src.layout() == DataLayout::Cluster;
+        let whole_log = log.clone();
         let outline = blocking("read the history", move || {
             let all = snapshots(&log.disk, &log.keys)?;
             let began = all.first().and_then(|first| commit_time(first.ended_at));
@@ -79,7 +85,28 @@ impl RecoveryGatherer {
         });
         // The restore itself says what else is wrong with the journal.
         (found.began, found.ends_in_gap) = outline.await.unwrap_or_default();
+
+        // With a replica, its brake finds such a wipe.
+        if found.ends_in_gap && reader.dst.is_none() && self.is_source_wiped(&reader).await {
+            let last_seen = time_before_gap(&whole_log, wall_clock()).await?;
+            found
+                .disasters
+                .extend(commit_time(last_seen + 1).map(|since| BrakeHold {
+                    before: commit_time(last_seen),
+                    ..damage_scanner::wipe_found_at(since)
+                }));
+        }
         Ok(Some(found))
+    }
+
+    /// Whether the source of `reader` is reachable, and has no authority.
+    async fn is_source_wiped(&self, reader: &AnyPipeline) -> bool {
+        let reading = async {
+            let store = self.config.open_source(reader)?.store;
+            read_authorities(&*store, &*codec(&*reader.src)?).await
+        };
+        let cluster = answer_within(self.config.timing.limits.answer, Box::pin(reading)).await;
+        cluster.is_ok_and(|cluster| cluster.own().next().is_none())
     }
 
     /// Returns the id of the cluster at the end of the journal, if an auth server could start on that state.
@@ -150,9 +177,13 @@ impl RecoveryGatherer {
         };
 
         let last = time.min(Timestamp::now()).as_microsecond();
-        let mut earlier = last_proven_time(&self.config, &reader, last).await.unwrap_or_default();
+        let mut earlier = last_proven_time(&self.config, &reader, last)
+            .await
+            .unwrap_or_default();
         // That may lie before the journal's first snapshot.
-        if let Some(time) = earlier && point_at(&log, time.as_microsecond()).await?.is_none() {
+        if let Some(time) = earlier
+            && point_at(&log, time.as_microsecond()).await?.is_none()
+        {
             earlier = None;
         }
         Ok(MomentLookup {

@@ -603,6 +603,14 @@ impl<'a> Restoration<'a> {
         };
 
         let has_bots = contents.classes.contains_key(ItemClass::Bots.name());
+        let mut places = files.places.clone();
+        if self.has_own_configuration && destination.stays_primary() {
+            let mut own_files = pipeline.backup.iter().flat_map(|backup| &backup.files);
+            let host_uuid = own_files.find(|file| file.ends_with("host_uuid"));
+            places.data_dir = places
+                .data_dir
+                .or(host_uuid.and_then(|file| file.parent()).map(Path::to_owned));
+        }
         let cluster = RestoredCluster {
             heartbeats: site::read_heartbeats(config, pipeline).await?,
             config: config.clone(),
@@ -612,7 +620,7 @@ impl<'a> Restoration<'a> {
             keeps_address: self.has_own_configuration && destination.stays_primary(),
             has_bots,
             has_heartbeats: restored.has_heartbeats,
-            places: files.places.clone(),
+            places,
             is_service_ready: files.set_up_service(),
             _staged_files: None,
         };

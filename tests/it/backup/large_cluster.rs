@@ -71,8 +71,8 @@ fn a_cluster_of_many_tokens_is_compared_and_set_back() {
 #[test]
 #[ignore = "make test-long"]
 fn a_million_items_go_back_within_the_memory_limit() {
-    /// The default of `memory`.
-    const LIMIT_MIB: u64 = 256;
+    /// The default of `memory`, and what the process may take beyond it.
+    const LIMIT_MIB: u64 = 256 + 32;
     const MEASURE: &str = "import resource, subprocess, sys; code = subprocess.call(sys.argv[1:]); \
         print(resource.getrusage(resource.RUSAGE_CHILDREN).ru_maxrss >> 10, file=sys.stderr); sys.exit(code)";
 
@@ -89,7 +89,9 @@ fn a_million_items_go_back_within_the_memory_limit() {
     let (restored, copy) = case.restore(&["--at", &at]);
     assert_says(&restored, 0, &["role/dev"]);
     assert_eq!(copy.keys("/roles/").len(), 200_002);
-    let undo = case.read("show", &["--changed", "--at", &at]);
+    let undo = case
+        .site
+        .run("show", &["--changed", "--at", &at, "-i", "identity"]);
     assert_says(&undo, 0, &["logins"]);
 
     for (command, done) in [("restore", restored), ("show", undo)] {

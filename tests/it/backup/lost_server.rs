@@ -129,12 +129,7 @@ fn a_restore_in_place_brings_back_or_names_all_of_a_removed_data_dir() {
     assert_says(
         &refused,
         2,
-        &[
-            "host_uuid",
-            "pipeline audit",
-            "pipeline recordings",
-            "--identity",
-        ],
+        &["host_uuid", "`audit`", "`recordings`", "--identity"],
     );
     assert!(!site.folder().join("data").exists());
 

@@ -32,7 +32,6 @@ fn a_backup_on_demand_is_restored_without_a_configuration_and_read_without_drift
     });
     case.source.set("/nodes/default/static", "{}");
     let made = case.site.done("backup", &[]);
-    case.source.unset("/nodes/default/beats");
     fs::remove_file(case.site.config()).unwrap();
 
     case.source.assert_in(&case.restored(&[
@@ -49,6 +48,13 @@ fn a_backup_on_demand_is_restored_without_a_configuration_and_read_without_drift
     );
     let roles = r#"age -d -i identity bucket/snapshots/*/* | zstd -d | jq -c '.value | select(.metadata.name == "dev")'"#;
     assert_eq!(sh(&case.site, roles), ROLE);
+    let snapshot = sh(
+        &case.site,
+        "age -d -i identity bucket/snapshots/*/* | zstd -d",
+    );
+    assert!(
+        snapshot.contains("/nodes/default/static") && !snapshot.contains("/nodes/default/beats")
+    );
     assert_eq!(
         sh(
             &case.site,

@@ -1,6 +1,7 @@
 //! The state that a recovery takes after a disaster, what `status` offers, and what the review says of it.
 
 use driftless_testkit::program::TestSite;
+use driftless_testkit::teleport::SqliteDb;
 use driftless_testkit::until::{PATIENCE, until};
 use jiff::Timestamp;
 use serde_json::json;
@@ -8,7 +9,9 @@ use serde_json::json;
 use crate::support::backup::until_shipped;
 use crate::support::brake::{BrakeFixture, HOST, NAME, held, user};
 use crate::support::cluster::item;
-use crate::support::installation::{Installation, ROLES, has, moment, purge, role, roles};
+use crate::support::installation::{
+    Installation, ROLES, has, moment, purge, put, role, roles, run_until_snapshot,
+};
 use crate::support::output::{advised_time, assert_says, type_command};
 
 /// Waits until `status` offers a restore in place, and returns that command.
@@ -20,7 +23,8 @@ fn offered_restore(pod: &TestSite) -> String {
             .as_array()
             .into_iter()
             .flatten();
-        let restore = remedies.find(|remedy| remedy["purpose"] == "Restore it in place");
+        let restore =
+            remedies.find(|remedy| remedy["command"].to_string().contains("driftless restore"));
         offered = restore.map(|remedy| remedy["command"].as_str().unwrap().to_owned());
         offered.is_some()
     });
@@ -104,7 +108,7 @@ fn the_advice_for_an_unproven_time_leads_to_the_state_before_the_damage() {
     };
     let refused = promote(&unproven);
     assert_says(&refused, 2, &["For the last state before it"]);
-    
+
     assert_says(&promote(advised_time(&refused)), 0, &[]);
     assert_eq!(roles(&all.b), ROLES);
 }
@@ -132,5 +136,28 @@ fn an_overwrite_costs_no_good_change() {
 
         case.site.done("promote", &["--source-lost"]);
         assert_eq!(case.sink.dump(0), good);
+    }
+}
+
+#[test]
+fn a_wipe_that_no_change_shows_leads_to_a_restore_too() {
+    let wipes: [fn(&SqliteDb); 3] = [
+        |db| db.run("delete from kv; delete from events"),
+        |db| db.run("delete from kv where key like '/authorities/%'; delete from events"),
+        |db| std::fs::remove_dir_all(&db.folder).unwrap(),
+    ];
+    for wipe in wipes {
+        let all = Installation::backup_only("unseen-wipe");
+        let _running = run_until_snapshot(&all.pod);
+        put(&all.a, "/web/good");
+        until_shipped(&all.pod);
+        wipe(&all.a);
+
+        assert_says(
+            &type_command(&all.pod, &offered_restore(&all.pod), &[]),
+            0,
+            &[],
+        );
+        assert!(has(&all.a, "/web/good") && has(&all.a, HOST));
     }
 }

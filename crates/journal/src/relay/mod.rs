@@ -47,6 +47,7 @@ mod source_capture;
 #[cfg(test)]
 mod tests;
 
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 
 use crossbeam_channel::{Receiver, Sender};
@@ -216,6 +217,13 @@ impl JournalRelay {
     /// Whether the source is being read.
     pub fn is_capturing(&self) -> bool {
         self.last_hub().as_ref().is_some_and(|hub| !hub.has_ended())
+    }
+
+    /// Whether the journal refuses a snapshot, because the source has lost its vital items without a trace in its stream.
+    pub fn is_source_wiped(&self) -> bool {
+        self.last_hub()
+            .as_ref()
+            .is_some_and(|hub| hub.is_source_wiped.load(Ordering::Relaxed))
     }
 
     /// Waits until the journal durably has every change that the source has now.

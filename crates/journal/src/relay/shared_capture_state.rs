@@ -48,6 +48,8 @@ pub(super) struct SharedCaptureState {
     pub(super) moved: SnapshotInvalidationFlag,
     /// Whether a table was emptied during the current snapshot. True while no snapshot is running.
     pub(super) cleared: SnapshotInvalidationFlag,
+    /// Whether the last snapshot was given up because the source has lost its vital items.
+    pub(super) is_source_wiped: AtomicBool,
 }
 
 pub(super) struct SharedCaptureStateInner {
@@ -139,6 +141,7 @@ impl SharedCaptureState {
             release,
             moved: SnapshotInvalidationFlag(AtomicBool::new(true)),
             cleared: SnapshotInvalidationFlag(AtomicBool::new(true)),
+            is_source_wiped: AtomicBool::new(false),
         })
     }
 

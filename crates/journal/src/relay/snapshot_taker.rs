@@ -14,6 +14,7 @@
 //! of the disk's free room. If a snapshot fails, the capture continues.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::Sender;
@@ -410,7 +411,9 @@ impl SnapshotTaker {
     }
 
     async fn refuse_wiped(&self, taken: &SnapshotSize) -> Result<()> {
-        if taken.has_vital || !self.newest_has_vital().await.unwrap_or(false) {
+        let is_wiped = !taken.has_vital && self.newest_has_vital().await.unwrap_or(false);
+        self.hub.is_source_wiped.store(is_wiped, Ordering::Relaxed);
+        if !is_wiped {
             return Ok(());
         }
         Err(Error::config(

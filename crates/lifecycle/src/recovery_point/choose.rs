@@ -572,7 +572,13 @@ impl RecoveryChoice<'_> {
                 MomentProof::Missing {
                     earlier: Some(earlier),
                     ..
-                } => Some(RecoveryAdvice::TakeEarlierTime(earlier)),
+                } => {
+                    // The replica may have dated the damage by when it was read. The backup may have it by then.
+                    let good = self.evidence.backup_disaster().and_then(|hold| hold.before);
+                    Some(RecoveryAdvice::TakeEarlierTime(
+                        good.map_or(earlier, |good| good.min(earlier)),
+                    ))
+                }
                 // A state that is newer than the replica may have all of the damage.
                 MomentProof::Missing {
                     later: Some(first), ..

@@ -119,7 +119,20 @@ impl BackedUpOwnConfig {
         {
             top["state_dir"] = json!(below(stores.files.root, state_dir));
         }
-        Ok(HEADER.to_owned() + &yaml_editing::document(top.as_object().unwrap_or(&Map::new())))
+        let document =
+            |keys: &Value| yaml_editing::document(keys.as_object().unwrap_or(&Map::new()));
+        let pipelines = top
+            .as_object_mut()
+            .and_then(|top| top.remove("pipelines"))
+            .unwrap_or_default();
+        let mut text = format!("{HEADER}{}pipelines:\n", document(&top));
+        for pipeline in pipelines.as_array().into_iter().flatten() {
+            text += &format!(
+                "- {}\n",
+                document(pipeline).trim_end().replace('\n', "\n  ")
+            );
+        }
+        Ok(text)
     }
 
     /// Returns the pipeline that backs up `member`, if its address is known.

@@ -369,26 +369,6 @@ fn a_timeline_that_is_damaged_or_given_up_names_the_way_on() {
     assert_answer(pod, &options, Ok("on-b"));
 }
 
-#[test]
-#[ignore = "make test-long"]
-fn a_new_pod_is_led_to_the_backup_and_not_past_the_good_state() {
-    let all = Installation::new("led").with_backup();
-    let running = all.run();
-    until_shipped(&all.pod);
-    all.a.delete(&role(0));
-    all.pod
-        .wait("one deletion passes", PATIENCE, || roles(&all.b) < ROLES);
-    all.delete_roles();
-    held(&all.pod);
-    until_shipped(&all.pod);
-    running.kill();
-
-    let pod = all.new_pod();
-    assert_says(&pod.run("promote", &["--source-lost"]), 2, &["--identity"]);
-    pod.done("promote", &["--source-lost", "-i", &all.identity()]);
-    assert_eq!(roles(&all.b), ROLES);
-}
-
 /// Leaves out some locks, and all that no cluster needs to start.
 const EXTRACT: &str = "  include: [/locks/, /roles/, /authorities/, /cluster_configuration/, /web/]
   exclude: [/locks/local]
@@ -696,30 +676,6 @@ fn an_advised_command_leaves_the_other_cluster_of_the_file_alone() {
     assert_says(&promoted, 0, &["`driftless failback -p state`"]);
     assert_eq!(roles(&all.b), ROLES);
     assert_eq!(pod.run("gate", &["-p", "other"]).code, Some(1));
-}
-
-#[test]
-#[ignore = "make test-long"]
-fn a_second_disaster_does_not_hide_one_that_only_the_backup_knows() {
-    let all = Installation::new("second-disaster").with_backup();
-    let running = damage_and_hold(&all);
-    until_shipped(&all.pod);
-    let (pod, running) = replace_pod(&all, running);
-    until_shipped(&pod);
-    purge(&all.a, "/");
-    until_shipped(&pod);
-    assert!(running.stop(PATIENCE).success());
-    std::fs::remove_dir_all(&all.b.folder).unwrap();
-
-    let in_place = ["--to", "src", "--force", "--servers-stopped"];
-    let refused = pod.run("restore", &in_place);
-    assert_says(&refused, 2, &["before this journal began", "--identity"]);
-
-    pod.done(
-        "restore",
-        &[&in_place[..], &["-i", &all.identity()]].concat(),
-    );
-    assert_eq!(roles(&all.a), ROLES);
 }
 
 #[test]

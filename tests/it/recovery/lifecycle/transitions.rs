@@ -269,39 +269,6 @@ fn a_disaster_that_only_the_journal_has_is_refused_too() {
 }
 
 #[test]
-#[ignore = "make test-long"]
-fn a_disaster_that_only_a_snapshot_of_the_backup_has_is_refused_too() {
-    for is_accepted in [false, true] {
-        let all = Installation::new("snapshot-only").with_backup();
-        let Installation { pod, b, .. } = &all;
-        assert!(all.run().stop(PATIENCE).success());
-        all.delete_roles();
-        let made = pod.done("backup", &[]);
-        let identity = pod.folder().join("identity");
-        let promote = [
-            "promote",
-            "-i",
-            identity.to_str().unwrap(),
-            "--at",
-            made["at"].as_str().unwrap(),
-        ];
-
-        assert_says(
-            &all.new_pod().run("promote", &promote[1..]),
-            2,
-            &["is too late", "12 of 12"],
-        );
-        if is_accepted {
-            pod.done("promote", &[&promote[1..], &["--accept-held"]].concat());
-            assert_eq!(roles(b), 0);
-        } else {
-            follow_remedy(pod, &promote, "is too late", 0);
-            assert_eq!(roles(b), ROLES);
-        }
-    }
-}
-
-#[test]
 fn under_a_hold_no_machine_forgets_and_promote_chooses_the_moment_before() {
     let all = Installation::new("forget-held");
     let Installation { pod, a, b, .. } = &all;

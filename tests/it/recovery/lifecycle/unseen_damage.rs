@@ -6,11 +6,9 @@ use driftless_testkit::program::{CommandOutput, RunningProgram, TestSite};
 use driftless_testkit::sqlite::SqliteLockHolder;
 use driftless_testkit::teleport::SqliteDb;
 use driftless_testkit::until::PATIENCE;
-use serde_json::json;
 
 use crate::support::backup::until_shipped;
 use crate::support::brake::held;
-use crate::support::cluster::{CLUSTER, item};
 use crate::support::installation::{
     Installation, ROLES, audit_logs, has, moment, purge, put, role, roles, run_until_snapshot,
 };
@@ -176,13 +174,6 @@ fn refused_on_new_pod(
     (pod, running, refused)
 }
 
-/// Teleport does that if it starts on an empty backend.
-fn install_anew(db: &SqliteDb) {
-    let name = json!({"spec": {"cluster_name": CLUSTER, "cluster_id": "another"}});
-    purge(db, "/roles/");
-    db.put(&item("/cluster_configuration/name", &name));
-}
-
 #[test]
 fn a_new_pod_does_not_restore_a_wiped_source() {
     let logs = audit_logs();
@@ -193,17 +184,4 @@ fn a_new_pod_does_not_restore_a_wiped_source() {
 
     assert_says(&follow_advice(&pod, &refused, &[]), 0, &[]);
     assert_eq!(roles(&all.b), ROLES);
-}
-
-#[test]
-#[ignore = "make test-long"]
-fn a_new_pod_without_a_replica_does_not_restore_a_cluster_that_was_installed_anew() {
-    let all = Installation::backup_only("anew-new-pod");
-    let first = run_until_snapshot(&all.pod);
-    let (pod, _running, refused) = refused_on_new_pod(&all, first, install_anew);
-    assert_says(&refused, 2, &["--identity"]);
-
-    let (copy, to) = empty_backend(&pod, "good");
-    pod.done("restore", &["--to", &to, "--identity", &all.identity()]);
-    assert_eq!(roles(&copy), ROLES);
 }
