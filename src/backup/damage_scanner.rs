@@ -176,11 +176,14 @@ impl DamageReport {
         let good = brake.accepted.max(before_known);
         let own = self.hold(passed, good.filter(|_| brake.census.is_some()));
 
-        // If a part of it is accepted, only the journal can date the rest.
-        let known = brake
-            .hold
-            .take()
-            .filter(|known| own.is_none() || known.gap_in.is_some() || known.before >= passed);
+        // If a part of it is accepted, only the journal can date the rest, unless that was over when the journal began.
+        let began = self.first_sight.as_ref().map(|seen| seen.at);
+        let known = brake.hold.take().filter(|known| {
+            own.is_none()
+                || known.gap_in.is_some()
+                || known.before >= passed
+                || Some(known.since) <= began
+        });
         let unseen = brake
             .census
             .as_ref()
@@ -655,6 +658,17 @@ pub(super) mod tests {
         assert_restore_stops(&returned, census(10, 100), Some(10));
         assert_restore_stops(&returned, census(40, 100), Some(40));
         assert_restore_stops(&returned, census(40, 51), None);
+    }
+
+    #[test]
+    fn a_second_purge_hides_none_from_before_the_journal() {
+        let mut brake = BackedUpBrakeState::default();
+        sight(2, 200).record(&mut brake, None, None);
+        // An operator has resumed at second 3, and the next writer finds half of the roles gone.
+        sight(5, 100).record(&mut brake, Some(at(3)), None);
+        report_after_absence(sight(5, 100)).record(&mut brake, Some(at(3)), Some(at(51)));
+
+        assert_eq!(brake.hold.unwrap().before, Some(at(2)));
     }
 
     #[test]

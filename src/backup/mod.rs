@@ -78,23 +78,42 @@ pub(crate) fn accept(local: &StateDir, until: Timestamp) -> Result<()> {
         })
 }
 
-/// Brings an acceptance into the backup of the pipeline `name`, unless a process of this machine is about to.
+/// Brings an acceptance into the backup of the pipeline `name`, or waits until the process of this machine has. Until
+/// then, it would be lost with the machine.
 pub(crate) async fn record_acceptance(config: &Config, name: &str) -> Result<()> {
     let local = StateDir::new(&config.state_dir, name);
     let backup = config
         .sources()
         .find(|one| one.name == name)
         .and_then(|one| Some((one.backup.clone()?, one)));
-    if let Some((backup, pipeline)) = backup.filter(|(_, one)| config.replica_of(one).is_none())
-        && let Some(_ownership) = crate::pipeline_ownership::acquire(&local)?
-    {
-        back_up(
+    let Some((backup, pipeline)) = backup.filter(|(_, one)| config.replica_of(one).is_none())
+    else {
+        return Ok(());
+    };
+    if let Some(_ownership) = crate::pipeline_ownership::acquire(&local)? {
+        let backing_up = back_up(
             config,
             &pipeline,
             &backup,
             ProductionSourceEvidence::Unknown,
-        )
-        .await?;
+        );
+        return backing_up.await.map(drop);
+    }
+
+    let timing = config.timing;
+    let repository = backup.open()?;
+    let recorded = async {
+        while !matches!(Box::pin(repository.head()).await, Ok(Some(head)) if head.brake.accepted >= resumed(&local))
+        {
+            tokio::time::sleep(timing.periods.backup / 10).await;
+        }
+    };
+    let patience = timing.periods.backup * 2 + timing.limits.answer;
+    if tokio::time::timeout(patience, waiting("the backup to record that", recorded))
+        .await
+        .is_err()
+    {
+        tracing::warn!("only this machine knows of the acceptance so far; see `driftless status`");
     }
     Ok(())
 }

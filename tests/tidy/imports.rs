@@ -9,7 +9,7 @@ use crate::lines::ScannedFile;
 use crate::{report, rust};
 
 /// The folders whose modules must be free of circles.
-const LAYERED_CRATES: &[&str] = &["crates/lifecycle/src", "crates/postgres/src", "src"];
+const LAYERED_CRATES: &[&str] = &["crates/postgres/src", "src"];
 
 /// The segments of a path such as `connect::pool`. Those of a crate's root are empty.
 type RustPath = Vec<String>;

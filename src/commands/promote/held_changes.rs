@@ -10,7 +10,6 @@ use driftless_lifecycle::recovery_point::RecoveryAdvice;
 use driftless_teleport::rewind_review::{RewindChoices, RewindConsequences, RewindVersionChoice};
 
 use super::course::HeldChangesFate;
-use super::state_choice::ReplicaHold;
 use super::{PromotionCandidate, SourceHealth};
 use crate::commands::resume::{self, HeldChanges};
 use crate::config::Config;
@@ -25,6 +24,14 @@ use crate::recovery::gather::replica_holds::read_hold;
 use crate::recovery::rewind_review::{
     JournalWithEncoding, LastGoodState, RewindReviewer, StateAge,
 };
+
+/// The hold of a replica, with the moment before its damage.
+pub(super) struct ReplicaHold {
+    pub hold: BrakeHold,
+    /// Whether the change stream has shown that moment. Then it may have brought overwrites, which the brake does not
+    /// see, and deletions below its threshold.
+    pub is_from_stream: bool,
+}
 
 /// Why a held replica is not set back to the moment before the damage.
 #[derive(Clone, Copy, PartialEq, Eq)]

@@ -13,7 +13,7 @@ use driftless_lifecycle::recovery_point::{
 };
 use jiff::Timestamp;
 
-use super::held_changes::RewindObstacle;
+use super::held_changes::{ReplicaHold, RewindObstacle};
 use super::rewind::PreparedRewindState;
 use super::{FailoverOptions, PromotionCandidate, complete_until};
 use crate::config::{BackupConfig, Config, PipelineConfig};
@@ -21,14 +21,6 @@ use crate::pipeline::open_pipeline::OpenPipeline;
 use crate::pipeline::progress_probe;
 use crate::recovery::gather::replica_holds::{date_hold, find_removals, read_hold};
 use crate::recovery::gather::{JournalSelection, RecoveryGatherer};
-
-/// The hold of a replica, with the moment before its damage.
-pub(super) struct ReplicaHold {
-    pub hold: BrakeHold,
-    /// Whether the change stream has shown that moment. Then it may have brought overwrites, which the brake does not
-    /// see, and deletions below its threshold.
-    pub is_from_stream: bool,
-}
 
 /// Returns the gatherer for a promotion of the replica of `pipeline`.
 pub(super) fn open_gatherer(

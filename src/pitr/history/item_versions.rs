@@ -187,6 +187,11 @@ impl<'i> ItemVersionTracker<'i> {
         self.tables.get(&table.name)?.get(key)
     }
 
+    /// Whether its keys take less than their share of the memory.
+    pub(super) fn has_room(&self) -> bool {
+        self.budget.keys < ROOM
+    }
+
     /// Whether a key or a value has found no room.
     pub(super) fn has_overflowed(&self) -> bool {
         self.budget.is_exceeded

@@ -23,6 +23,7 @@ use super::item_selection::{HistoryRowReader, ItemSelector};
 use super::item_versions::{ItemVersion, ItemVersionTracker};
 use super::{HistoryRecord, read};
 use crate::config::{AnyPipeline, Config};
+use crate::pipeline::replaced_items::hash;
 use crate::pipeline::source_readers::ReadOnlyJournal;
 use crate::pitr::history_writer::seek;
 use crate::pitr::journal_inspection::HistoryBound;
@@ -248,20 +249,44 @@ pub(crate) fn each_item(
 ) -> Result<()> {
     let items = HistoryRowReader::of(source)?;
     let moment = ShownRecoveryPoint::find(log, at)?;
+
+    // The keys of a large cluster are followed in several parts, so that one part fits into memory.
     let mut versions = ItemVersionTracker::locating(&items);
-    moment.read_rows(|row| versions.follow(row, is_wanted(row.key)))?;
-    moment.read(moment.base, |record| record.apply(&mut versions))?;
-    if !versions.is_complete {
-        return Err(Error::config(
-            "cannot read that state: no snapshot reaches it",
-        ));
-    }
+    let (mut wanted, mut followed) = (0_u64, 0_u64);
+    moment.read_rows(|row| {
+        let is_wanted = is_wanted(row.key);
+        wanted += u64::from(is_wanted);
+        if versions.has_room() {
+            followed = wanted;
+            versions.follow(row, is_wanted);
+        }
+    })?;
+    let parts = if versions.has_room() {
+        1
+    } else {
+        (wanted / followed.max(1)) + 1
+    };
 
     let mut located = Vec::new();
-    for (key, version) in versions.selected() {
-        match version {
-            ItemVersion::Located(number) => located.push(*number),
-            kept => kept.whole(key).into_iter().for_each(&mut visit),
+    for part in 0..parts {
+        if parts > 1 {
+            versions = ItemVersionTracker::locating(&items);
+            moment.read_rows(|row| {
+                versions.follow(row, hash(row.key) % parts == part && is_wanted(row.key))
+            })?;
+        }
+        moment.read(moment.base, |record| record.apply(&mut versions))?;
+        if !versions.is_complete {
+            return Err(Error::config(
+                "cannot read that state: no snapshot reaches it",
+            ));
+        }
+
+        for (key, version) in versions.selected() {
+            match version {
+                ItemVersion::Located(number) => located.push(*number),
+                kept => kept.whole(key).into_iter().for_each(&mut visit),
+            }
         }
     }
     drop(versions);

@@ -182,7 +182,7 @@ impl RecoveryGatherer {
             .unwrap_or_default();
         // That may lie before the journal's first snapshot.
         if let Some(time) = earlier
-            && point_at(&log, time.as_microsecond()).await?.is_none()
+            && let Ok(None) = point_at(&log, time.as_microsecond()).await
         {
             earlier = None;
         }

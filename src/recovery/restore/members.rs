@@ -19,7 +19,6 @@ use driftless_teleport::init::{BackedUpTeleportConfig, RestoredLocation, default
 use futures_util::TryStreamExt as _;
 use tokio_util::sync::CancellationToken;
 
-use super::installation_files::BackedUpFiles;
 use super::member_writer::{MemberRestoreTarget, open_log};
 use super::request::{RestoreEvent, RestoreObserver, RestoreRequest};
 use crate::backup::uncovered;
@@ -67,14 +66,15 @@ impl PlannedMembers {
     /// Lists the members of the backup whose `newest` entry this is, with the destinations that `request` names.
     pub(super) fn of(
         newest: &BackupEntryManifest,
-        files: &BackedUpFiles,
+        has_teleport_config: bool,
+        with_staged_paths: impl Fn(&str) -> String,
         request: &RestoreRequest,
         config: &Config,
     ) -> Result<Self> {
         let origin = &newest.origin;
         let lacking = uncovered(
             &Vec::from_iter(origin.members.values().copied()),
-            files.teleport.is_some(),
+            has_teleport_config,
         );
         if origin.dataset == DatasetKind::Cluster && !lacking.is_empty() {
             tracing::warn!("this backup lacks {}", lacking.join(", and "));
@@ -95,7 +95,7 @@ impl PlannedMembers {
                 audit.next()
             };
             if let Some(uri) = uri {
-                let target = member.open_uri(&files.with_staged_paths(uri), config)?;
+                let target = member.open_uri(&with_staged_paths(uri), config)?;
                 member.to = Some((RestoredLocation::Uri(uri.clone()), target));
             }
             members.push(member);

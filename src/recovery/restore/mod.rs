@@ -413,7 +413,8 @@ impl<'a> Restoration<'a> {
 
         let mut members = PlannedMembers::of(
             &backed_up.newest,
-            &backed_up.files,
+            backed_up.files.teleport.is_some(),
+            |uri| backed_up.files.with_staged_paths(uri),
             self.request,
             self.config,
         )?;

@@ -94,9 +94,8 @@ fn a_million_items_go_back_within_the_memory_limit() {
         .run("show", &["--changed", "--at", &at, "-i", "identity"]);
     assert_says(&undo, 0, &["logins"]);
 
-    for (command, done) in [("restore", restored), ("show", undo)] {
-        let peak_mib: u64 = done.stderr.lines().last().unwrap().parse().unwrap();
-        println!("{command}: {peak_mib} MiB");
-        assert!(peak_mib <= LIMIT_MIB, "{command} took {peak_mib} MiB");
-    }
+    let peaks_mib =
+        [restored, undo].map(|done| done.stderr.lines().last().unwrap().parse::<u64>().unwrap());
+    println!("restore and show took {peaks_mib:?} MiB");
+    assert!(peaks_mib.iter().all(|peak| *peak <= LIMIT_MIB));
 }

@@ -161,3 +161,17 @@ fn a_wipe_that_no_change_shows_leads_to_a_restore_too() {
         assert!(has(&all.a, "/web/good") && has(&all.a, HOST));
     }
 }
+
+#[test]
+fn an_acceptance_is_in_the_backup_when_resume_returns() {
+    let all = Installation::backup_only("resume-recorded");
+    all.pod.timing("backup=2s");
+    let running = run_until_snapshot(&all.pod);
+    until_shipped(&all.pod);
+    purge(&all.a, "/roles/");
+    until_shipped(&all.pod);
+
+    all.pod.done("resume", &[]);
+    running.kill();
+    assert!(all.backup_has(HOST) && !all.backup_has(&role(0)));
+}

@@ -221,6 +221,7 @@ impl JournalRelay {
 
     /// Whether the journal refuses a snapshot, because the source has lost its vital items without a trace in its stream.
     pub fn is_source_wiped(&self) -> bool {
+        // ORDERING: the flag publishes no other data.
         self.last_hub()
             .as_ref()
             .is_some_and(|hub| hub.is_source_wiped.load(Ordering::Relaxed))

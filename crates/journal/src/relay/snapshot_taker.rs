@@ -412,6 +412,7 @@ impl SnapshotTaker {
 
     async fn refuse_wiped(&self, taken: &SnapshotSize) -> Result<()> {
         let is_wiped = !taken.has_vital && self.newest_has_vital().await.unwrap_or(false);
+        // ORDERING: the flag publishes no other data.
         self.hub.is_source_wiped.store(is_wiped, Ordering::Relaxed);
         if !is_wiped {
             return Ok(());
