@@ -1,13 +1,12 @@
 //! What a recovery does not need never stops it: room in `state_dir`, an old object, or a configuration.
 
 use std::fs;
-use std::os::unix::fs::{DirBuilderExt as _, symlink};
-use std::path::Path;
+use std::os::unix::fs::DirBuilderExt as _;
 
 use driftless_testkit::small_disk::SmallDisk;
 use driftless_testkit::until::PATIENCE;
 
-use crate::support::backup::{BackupFixture, entry};
+use crate::support::backup::{BackupFixture, entry, sh};
 use crate::support::brake::held;
 use crate::support::installation::{Installation, ROLES, purge, role, roles};
 use crate::support::output::assert_says;
@@ -51,20 +50,21 @@ fn a_full_state_dir_stops_no_promotion() {
 
 #[test]
 fn an_object_that_a_restore_does_not_need_never_stops_it() {
-    let spoilers: [fn(&Path); 3] = [
-        |object| symlink(object, object).unwrap(),
-        |object| fs::write(object, "garbage").unwrap(),
-        |object| fs::write(object, "").unwrap(),
-    ];
-    for spoil in spoilers {
-        let case = BackupFixture::new("unneeded-object", "sqlite", None, "");
+    let oldest = format!("bucket/{}", entry(1));
+    for spoil in [
+        format!("chmod 000 {oldest}"),
+        format!("chmod 000 {oldest} $(ls -d bucket/snapshots/*/ | head -1)*"),
+        format!("rm {oldest}; echo garbage > {oldest}"),
+    ] {
+        let mut case = BackupFixture::new("unneeded-object", "sqlite", None, "");
         case.back_up();
         case.source.set("/apps/later", "{}");
         case.back_up();
+        sh(&case.site, &spoil);
 
-        let oldest = case.site.folder().join("bucket").join(entry(1));
-        fs::remove_file(&oldest).unwrap();
-        spoil(&oldest);
+        // In a user namespace without a mapping, not even root may read every file.
+        case.site
+            .start_within(["unshare", "-U"].map(String::from).into());
         case.source.assert_in(&case.restored(&[]));
     }
 }
