@@ -215,6 +215,26 @@ impl DamageReport {
             .as_ref()
             .filter(|seen| self.is_on_demand || baseline.at < seen.at)?;
 
+        // A clock that was behind may have dated a later state as the earlier one. Nothing of it is missing then.
+        if self
+            .newest
+            .as_ref()
+            .is_some_and(|newest| self.losses_between(baseline, newest).is_empty())
+        {
+            return None;
+        }
+        dated(
+            self.losses_between(baseline, seen),
+            Some(baseline.at),
+            seen.at,
+        )
+    }
+
+    fn losses_between(
+        &self,
+        baseline: &StoreItemCounts,
+        seen: &StoreItemCounts,
+    ) -> Vec<DetectedDamage> {
         let mut damages = Vec::new();
         if seen.vital < baseline.vital {
             damages.push(DetectedDamage::Source(
@@ -225,7 +245,7 @@ impl DamageReport {
             let left = seen.classes.get(class).copied().unwrap_or(0);
             damages.extend(self.shrinkage(class, *had, left, seen));
         }
-        dated(damages, Some(baseline.at), seen.at)
+        damages
     }
 }
 
@@ -658,6 +678,21 @@ pub(super) mod tests {
         assert_restore_stops(&returned, census(10, 100), Some(10));
         assert_restore_stops(&returned, census(40, 100), Some(40));
         assert_restore_stops(&returned, census(40, 51), None);
+    }
+
+    #[test]
+    fn a_cluster_that_has_grown_is_no_purge_after_a_backup_with_a_slow_clock() {
+        for (first, last, is_held) in [(0, 100, false), (30, 95, false), (30, 30, true)] {
+            let mut brake = BackedUpBrakeState::default();
+            sight(1, 100).record(&mut brake, None, Some(at(1)));
+
+            let journal = DamageReport {
+                newest: Some(census(60, last)),
+                ..sight(50, first)
+            };
+            journal.record(&mut brake, None, Some(at(60)));
+            assert_eq!(brake.hold.is_some(), is_held, "{first}, {last}");
+        }
     }
 
     #[test]

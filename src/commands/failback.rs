@@ -45,7 +45,7 @@ use crate::pipeline::replaced_items::{self, OverwrittenItems};
 use crate::pipeline::source_health::{SourceHealth, harm_since};
 use crate::pipeline::{brake_hold, pipeline_builder, progress_probe};
 use crate::pipeline_ownership;
-use crate::recovery::execute::execute;
+use crate::recovery::execute::{PlanSteps, execute};
 use crate::recovery::gather::replica_holds::find_removals;
 use crate::recovery::gather::{damage_of_primary, find_deleted_keys};
 use crate::sites::cluster_sites::ClusterSites;
@@ -162,15 +162,21 @@ pub(crate) async fn failback(config: &Config, shown: &[LiveStatus]) -> Result<Ve
     let (leaders, followers): (Vec<_>, Vec<_>) = routes
         .iter()
         .partition(|route| route.pipeline.leader.is_none());
-    Box::pin(complete_replicas(&after, &leaders, shown, fetching))
-        .await
-        .map_err(with_rights)?;
-    if !followers.is_empty() {
-        let all = [leaders, followers].concat();
-        Box::pin(complete_replicas(&after, &all, shown, async { Ok(()) }))
-            .await
-            .map_err(with_rights)?;
-    }
+    let replicating = async {
+        Box::pin(complete_replicas(&after, &leaders, shown, fetching)).await?;
+        if followers.is_empty() {
+            return Ok(());
+        }
+        let all = [&leaders[..], &followers].concat();
+        Box::pin(complete_replicas(&after, &all, shown, async { Ok(()) })).await
+    };
+    let last_actions = Vec::from_iter(turns.iter().filter_map(|turn| turn.actions.last().cloned()));
+    execute(
+        &last_actions,
+        &mut ReplicationSteps(Some(Box::pin(replicating))),
+    )
+    .await
+    .map_err(with_rights)?;
     for turn in &turns {
         turn.note_other_copier().await?;
     }
@@ -191,6 +197,18 @@ fn status_of(shown: &[LiveStatus], name: &str) -> LiveStatus {
     let status = found.cloned().unwrap_or_else(|| LiveStatus::new(name));
     status.reset();
     status
+}
+
+/// The last action of each plan. The clusters may share a journal, so the first one replicates them all.
+struct ReplicationSteps<F>(Option<F>);
+
+impl<F: Future<Output = Result<()>>> PlanSteps for ReplicationSteps<F> {
+    async fn replicate(&mut self) -> Result<()> {
+        match self.0.take() {
+            Some(replicating) => replicating.await,
+            None => Ok(()),
+        }
+    }
 }
 
 /// The failback of one cluster.
