@@ -102,9 +102,17 @@ pub(crate) async fn record_acceptance(config: &Config, name: &str) -> Result<()>
 
     let timing = config.timing;
     let repository = backup.open()?;
+    let resumed = resumed(&local);
+    // Commit times may be rounded down, so the accepted time may have passed that of the damage before.
+    let has_it = |brake: &BackedUpBrakeState| {
+        brake.accepted >= resumed
+            && brake
+                .hold
+                .as_ref()
+                .is_none_or(|hold| Some(hold.since) > resumed)
+    };
     let recorded = async {
-        while !matches!(Box::pin(repository.head()).await, Ok(Some(head)) if head.brake.accepted >= resumed(&local))
-        {
+        while !matches!(Box::pin(repository.head()).await, Ok(Some(head)) if has_it(&head.brake)) {
             tokio::time::sleep(timing.periods.backup / 10).await;
         }
     };

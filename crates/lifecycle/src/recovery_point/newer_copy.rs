@@ -56,6 +56,9 @@ impl RecoveryEvidence {
     ) -> Result<Option<NewerCopy>, Question> {
         let at = onset_of(left_out);
         let accepted = self.backup.known().and_then(|backup| backup.accepted);
+        // Commit times may be rounded down, so damage may seem to have ended before the last accepted time.
+        let accepted =
+            accepted.filter(|time| self.backup_disaster().is_none_or(|hold| *time < hold.since));
         if let Some(until) = self
             .backup_good_until()
             .max(accepted)
