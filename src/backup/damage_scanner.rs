@@ -187,7 +187,7 @@ impl DamageReport {
         let unseen = brake
             .census
             .as_ref()
-            .and_then(|baseline| self.loss_since(baseline));
+            .and_then(|baseline| self.loss_since(baseline, complete));
         brake.hold = [known, unseen, own]
             .into_iter()
             .flatten()
@@ -209,11 +209,21 @@ impl DamageReport {
     }
 
     /// Judges what happened between an earlier writer's `baseline` and this one's first sight of the source.
-    fn loss_since(&self, baseline: &StoreItemCounts) -> Option<BrakeHold> {
-        let seen = self
-            .first_sight
-            .as_ref()
-            .filter(|seen| self.is_on_demand || baseline.at < seen.at)?;
+    fn loss_since(
+        &self,
+        baseline: &StoreItemCounts,
+        complete: Option<Timestamp>,
+    ) -> Option<BrakeHold> {
+        /// LIMIT: by how much two clocks that are right may differ.
+        const SKEW: jiff::SignedDuration = jiff::SignedDuration::from_secs(5);
+
+        let seen = self.first_sight.as_ref()?;
+        // A state with a date in the future is an earlier one, from a clock that was ahead.
+        let is_in_future =
+            complete.is_some_and(|present| baseline.at.duration_since(present) > SKEW);
+        if !(self.is_on_demand || baseline.at < seen.at || is_in_future) {
+            return None;
+        }
 
         // A clock that was behind may have dated a later state as the earlier one. Nothing of it is missing then.
         if self
@@ -692,6 +702,16 @@ pub(super) mod tests {
             };
             journal.record(&mut brake, None, Some(at(60)));
             assert_eq!(brake.hold.is_some(), is_held, "{first}, {last}");
+        }
+    }
+
+    #[test]
+    fn a_backup_with_a_fast_clock_hides_no_purge_from_the_next_writer() {
+        for (roles, is_held) in [(0, true), (50, true), (95, false)] {
+            let mut brake = BackedUpBrakeState::default();
+            sight(9000, 100).record(&mut brake, None, Some(at(9000)));
+            sight(50, roles).record(&mut brake, None, Some(at(51)));
+            assert_eq!(brake.hold.is_some(), is_held, "{roles}");
         }
     }
 
