@@ -3,11 +3,10 @@
 use std::sync::Arc;
 
 use crate::pipeline::progress_probe::answer_within;
-use crate::pitr::time_resolver::time_before_gap;
 use driftless_core::error::{Error, ErrorKind, Result};
 use driftless_core::model::BrakeHold;
 use driftless_core::model::{ChangeBatch, Checkpoint, DataLayout, UnixMicros, commit_time};
-use driftless_core::timing_settings::wall_clock;
+use driftless_journal::pitr::restorable_periods;
 use driftless_journal::relay::blocking;
 use driftless_journal::{JournalReader, aliases, snapshots, unbroken};
 use driftless_lifecycle::recovery_point::{JournalEvidence, Moment, MomentProof};
@@ -88,13 +87,18 @@ impl RecoveryGatherer {
 
         // With a replica, its brake finds such a wipe.
         if found.ends_in_gap && reader.dst.is_none() && self.is_source_wiped(&reader).await {
-            let last_seen = time_before_gap(&whole_log, wall_clock()).await?;
-            found
-                .disasters
-                .extend(commit_time(last_seen + 1).map(|since| BrakeHold {
-                    before: commit_time(last_seen),
-                    ..damage_scanner::wipe_found_at(since)
-                }));
+            let ReadOnlyJournal { disk, keys, .. } = whole_log;
+            let periods =
+                blocking("read the history", move || restorable_periods(&disk, &keys)).await?;
+            let last_seen = periods.last().and_then(|period| period.until);
+            found.disasters.extend(
+                last_seen
+                    .and_then(|time| commit_time(time + 1))
+                    .map(|since| BrakeHold {
+                        before: last_seen.and_then(commit_time),
+                        ..damage_scanner::wipe_found_at(since)
+                    }),
+            );
         }
         Ok(Some(found))
     }

@@ -146,12 +146,19 @@ fn a_wipe_that_no_change_shows_leads_to_a_restore_too() {
         |db| db.run("delete from kv where key like '/authorities/%'; delete from events"),
         |db| std::fs::remove_dir_all(&db.folder).unwrap(),
     ];
-    for wipe in wipes {
+    for (wipe, said) in wipes
+        .into_iter()
+        .zip(["was wiped", "was wiped", "cannot be read"])
+    {
         let all = Installation::backup_only("unseen-wipe");
         let _running = run_until_snapshot(&all.pod);
         put(&all.a, "/web/good");
         until_shipped(&all.pod);
         wipe(&all.a);
+        all.pod.wait("status names the loss", PATIENCE / 4, || {
+            let verdict = all.pod.run("status", &["--json"]).json()["verdict"].clone();
+            verdict["reasons"][0]["what"].to_string().contains(said)
+        });
 
         assert_says(
             &type_command(&all.pod, &offered_restore(&all.pod), &[]),

@@ -170,12 +170,16 @@ fn the_temporary_copy_of_a_command_leaves_half_of_the_reserve() {
     let at = moment();
     replicates(&all.pod, &all.a, &all.b, "/apps/later");
     assert!(running.stop(PATIENCE).success());
-    let rewind = || all.pod.run("promote", &["--at", &at, "--dry-run"]);
+    let rewind = |pod: &TestSite| pod.run("promote", &["--at", &at, "--dry-run"]);
+    // The copy would go to another disk, if `TMPDIR` had more room.
+    let tmpdir = format!("TMPDIR={}", disk.folder.display());
+    all.pod
+        .start_within([disk.disk.within(), vec!["env".to_owned(), tmpdir]].concat());
 
     disk.fill_until(RESERVE_MIB);
-    assert_says(&rewind(), 0, &[]);
+    assert_says(&rewind(&all.pod), 0, &[]);
 
     std::fs::remove_file(disk.disk.path().join("ballast")).unwrap();
     disk.fill_until(RESERVE_MIB / 2);
-    assert_says(&rewind(), 2, &[KEEPS_RESERVE]);
+    assert_says(&rewind(&all.pod), 2, &[KEEPS_RESERVE]);
 }
